@@ -1,27 +1,34 @@
 //! `top` and `ui`: the views of `basalt-ui`, connected to the cluster.
 
 use std::io::{self, IsTerminal as _};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use basalt_client::Client;
 use basalt_identity::TunnelStream;
 use basalt_ui::top::{self, Selection, Sheet, View};
-use basalt_ui::web::{Clients, Server, Token};
+use basalt_ui::web::{Clients, Plugin, Server, Token};
 use basalt_ui::{Diagnosis, MetricsSource, Monitor, Summary};
+use clap::Parser as _;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use kube::ResourceExt as _;
 use serde_json::json;
 use tokio::net::TcpStream;
 
-use crate::cluster;
-use crate::output::{Format, print_json, print_line, print_table, table};
+use crate::output::{Format, capture, print_json, print_line, print_table, print_warning, table};
 use crate::release::metrics_port;
 use crate::settings::Settings;
+use crate::{Arguments, Command, cluster, same_cluster};
+
+/// Port of the metrics in deploy/debian/basalt-node.service.
+const PACKAGE_METRICS_PORT: u16 = 9466;
+/// Stack of a command's thread, as large as that of a main thread on Linux.
+const STACK_BYTES: usize = 8 << 20;
 
 const DIAGNOSIS: Diagnosis = Diagnosis {
-    problems: cluster::problem_lines,
     node_phase: cluster::node_phase,
     volume_phase: cluster::phase,
 };
@@ -68,7 +75,7 @@ pub(crate) struct UiArguments {
 
 #[derive(Debug, clap::Args)]
 struct MetricsArguments {
-    /// Addresses of the daemons' metrics [default: reach their pods through Kubernetes]
+    /// Addresses of the daemons' metrics [default: their pods; without Kubernetes, port 9466 of each node]
     #[arg(long, env = "BASALT_METRICS", value_name = "HOST:PORT,...", value_delimiter = ',')]
     metrics: Vec<String>,
     /// Seconds between two readings of the metrics
@@ -76,8 +83,10 @@ struct MetricsArguments {
     interval: u64,
 }
 
-/// The daemons at given addresses, or else the daemons' pods as `POD:PORT`.
+/// The daemons at given addresses, else their pods as `POD:PORT`, or the nodes' addresses without Kubernetes.
 struct Daemons<'a> {
+    client: &'a Client,
+    has_kubernetes: bool,
     settings: &'a Settings,
     addresses: Vec<String>,
 }
@@ -92,8 +101,11 @@ pub(crate) async fn top(
     let TopArguments { view, sort, reverse, filter, batch, count, limit, metrics } = arguments;
     let selection = Selection::new(view, sort.as_deref(), reverse, filter.unwrap_or_default())?;
     let is_batch = batch || count.is_some() || limit.is_some() || format == Format::Json;
-    let kubernetes =
-        if settings.uses_kubernetes() { Some(settings.kubernetes().await?.client) } else { None };
+    let kubernetes = if settings.uses_kubernetes() && has_operator(client, settings).await? {
+        Some(settings.kubernetes().await?.client)
+    } else {
+        None
+    };
     let monitor = Monitor::new(DIAGNOSIS);
     let show = async {
         if !is_batch && io::stdin().is_terminal() && io::stdout().is_terminal() {
@@ -122,10 +134,11 @@ pub(crate) async fn ui(
     arguments: UiArguments,
     format: Format,
 ) -> anyhow::Result<()> {
-    let kubernetes = settings.kubernetes().await?.client;
+    let kubernetes = kubernetes_of_page(client, settings).await?;
     let token = arguments.token_file.as_deref().map_or_else(|| Ok(Token::random()), Token::of_file)?;
     let (monitor, port) = (Monitor::new(DIAGNOSIS), arguments.port.unwrap_or(0));
-    let clients = Clients { kubernetes: kubernetes.clone(), control_plane: client.clone() };
+    let plugin = plugin(settings.pinned()?);
+    let clients = Clients { kubernetes: kubernetes.clone(), control_plane: client.clone(), plugin };
     let server = Server::bind(port, token.clone(), monitor.clone(), clients).await;
     let server =
         server.map_err(|error| anyhow!("cannot listen on port {port}: {error}; choose another --port"))?;
@@ -142,10 +155,72 @@ pub(crate) async fn ui(
         }
     }
     eprintln!("Open this address in a browser. Whoever has it acts with your rights. Ctrl-C ends the page.");
+    let objects = async {
+        match &kubernetes {
+            Some(kubernetes) => monitor.follow_objects(kubernetes).await,
+            None => std::future::pending().await,
+        }
+    };
     tokio::select! {
         served = server.serve() => served.context("the web server has ended"),
-        error = follow(&monitor, client, Some(&kubernetes), settings, arguments.metrics) => Err(error),
-        never = monitor.follow_objects(&kubernetes) => match never {},
+        error = follow(&monitor, client, kubernetes.as_ref(), settings, arguments.metrics) => Err(error),
+        never = objects => match never {},
+        // `support-bundle` handles this signal, which from then on no longer ends the process by itself.
+        interrupted = tokio::signal::ctrl_c() => Ok(interrupted?),
+    }
+}
+
+/// Returns true if an operator manages the cluster. `KUBECONFIG` alone does not tell: it may name another.
+async fn has_operator(client: &Client, settings: &Settings) -> anyhow::Result<bool> {
+    if !settings.is_direct() || settings.kubernetes.has_flags() {
+        return Ok(true);
+    }
+    let nodes = client.nodes().all().await?.items;
+    Ok(nodes.iter().any(|node| node.uid.is_some()) || (nodes.is_empty() && settings.uses_kubernetes()))
+}
+
+async fn kubernetes_of_page(client: &Client, settings: &Settings) -> anyhow::Result<Option<kube::Client>> {
+    if !has_operator(client, settings).await? {
+        return Ok(None);
+    }
+    match settings.kubernetes().await {
+        Ok(kubernetes) => same_cluster::check(client, settings).await.map(|()| Some(kubernetes.client)),
+        Err(error) if settings.uses_kubernetes() => Err(error),
+        Err(_) => {
+            print_warning(
+                "an operator manages this cluster: give --kubeconfig to see and change its objects",
+            );
+            Ok(None)
+        }
+    }
+}
+
+/// Returns the runner of the page's commands. They run in this process: a new one would read the kubeconfig
+/// again, whose current context may be another cluster by then. Each has a thread, because it may block.
+fn plugin(settings: Settings) -> Plugin {
+    Arc::new(move |words| {
+        let (settings, runtime) = (settings.clone(), tokio::runtime::Handle::current());
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let command = move || sender.send(capture(|| runtime.block_on(run_words(&settings, words))));
+        let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(command);
+        Box::pin(async move {
+            let aborted = || thread.context("cannot start a thread").and(Err(anyhow!("it has crashed")));
+            receiver.await.unwrap_or_else(|_| capture(aborted))
+        })
+    })
+}
+
+async fn run_words(settings: &Settings, words: Vec<String>) -> anyhow::Result<()> {
+    let parsed = Arguments::try_parse_from([String::new()].into_iter().chain(words));
+    // Clap's later paragraphs are about the usage.
+    let cause = |error: clap::Error| error.to_string().split("\n\n").take(1).collect::<String>();
+    let Arguments { command, output, .. } =
+        parsed.map_err(|error| anyhow!(cause(error).replacen("error: ", "", 1)))?;
+    match command {
+        Command::Manage(command) => crate::manage::run(settings, command, output).await,
+        Command::Backup(command) => crate::backup::run(settings, command, output).await,
+        Command::SupportBundle(bundle) => crate::bundle::run(settings, bundle, output).await,
+        command => crate::run_connected(settings, command, output).await,
     }
 }
 
@@ -157,8 +232,12 @@ async fn follow(
     settings: &Settings,
     MetricsArguments { metrics, interval }: MetricsArguments,
 ) -> anyhow::Error {
-    let daemons =
-        Daemons { settings, addresses: if metrics.is_empty() { settings.metrics() } else { metrics } };
+    let daemons = Daemons {
+        client,
+        has_kubernetes: kubernetes.is_some(),
+        settings,
+        addresses: if metrics.is_empty() { settings.metrics() } else { metrics },
+    };
     let claims = async {
         match kubernetes {
             Some(kubernetes) => monitor.follow_claims(kubernetes).await,
@@ -175,7 +254,7 @@ async fn follow(
 
 async fn summary(client: &Client) -> anyhow::Result<Summary> {
     let status = client.cluster_status().await?;
-    let operations = cluster::operation_lines(client, status.level).await?;
+    let operations = basalt_problems::read_operations(client, status.level, crate::rebalance::summary).await?;
     Ok(Summary { status, members: cluster::members(client).await?, operations })
 }
 
@@ -197,11 +276,20 @@ impl MetricsSource for Daemons<'_> {
         if !self.addresses.is_empty() {
             return Ok(self.addresses.clone());
         }
-        let release = match self.settings.uses_kubernetes() {
-            true => self.settings.release_if_installed().await.map_err(io::Error::other)?,
-            false => None,
-        };
-        let pods = match release {
+        if !self.has_kubernetes {
+            let nodes = self.client.nodes().all().await.map_err(io::Error::other)?.items;
+            if nodes.is_empty() || nodes.iter().any(|node| node.uid.is_some()) {
+                let cause = if nodes.is_empty() {
+                    "the cluster has no node"
+                } else {
+                    "give --kubeconfig, or the daemons' addresses with --metrics"
+                };
+                return Err(io::Error::other(cause));
+            }
+            let address = |ip| SocketAddr::new(ip, PACKAGE_METRICS_PORT).to_string();
+            return Ok(nodes.iter().map(|node| address(node.spec.address)).collect());
+        }
+        let pods = match self.settings.release_if_installed().await.map_err(io::Error::other)? {
             Some(release) => release.pods(Some("daemon")).await.map_err(io::Error::other)?,
             None => Vec::new(),
         };
@@ -214,6 +302,9 @@ impl MetricsSource for Daemons<'_> {
     }
 
     async fn connect(&self, daemon: &str) -> io::Result<Self::Stream> {
+        if self.addresses.is_empty() && !self.has_kubernetes {
+            return Ok(Box::new(connect_to_node(daemon.parse().map_err(io::Error::other)?).await?));
+        }
         let pod = daemon.rsplit_once(':').and_then(|(pod, port)| Some((pod, port.parse().ok()?)));
         match pod.filter(|_| self.addresses.is_empty()) {
             Some((pod, port)) => {
@@ -223,4 +314,16 @@ impl MetricsSource for Daemons<'_> {
             None => Ok(Box::new(TcpStream::connect(daemon).await?)),
         }
     }
+}
+
+/// Connects to a packaged daemon. By default it listens only on loopback, which serves for this machine's.
+async fn connect_to_node(address: SocketAddr) -> io::Result<TcpStream> {
+    let is_local = UdpSocket::bind((address.ip(), 0)).is_ok();
+    let mut candidates = vec![address];
+    candidates.extend(is_local.then_some(SocketAddr::from((Ipv4Addr::LOCALHOST, address.port()))));
+    TcpStream::connect(&candidates[..]).await.map_err(|error| {
+        io::Error::other(format!(
+            "{error}; set BASALT_METRICS_LISTEN={address} in its /etc/basalt/node.env, or give --metrics"
+        ))
+    })
 }

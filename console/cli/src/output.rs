@@ -1,10 +1,17 @@
 //! Tables for people, JSON for programs.
 #![allow(clippy::print_stdout, reason = "this is what the program is for")]
 
+use std::cell::RefCell;
 use std::io::{ErrorKind, Write as _};
 
+use basalt_ui::web::{CommandError, Output};
 use comfy_table::{Table, presets};
 use serde_json::Value;
+
+thread_local! {
+    /// Output of the command that this thread runs for the web page.
+    static CAPTURED: RefCell<Option<Output>> = const { RefCell::new(None) };
+}
 
 /// Format of the output.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -34,6 +41,9 @@ pub(crate) fn print_table(table: &Table, none: &str) {
 
 /// Prints a line. Exits quietly on a broken pipe, as with `| head`.
 pub(crate) fn print_line(line: &str) {
+    if CAPTURED.with_borrow_mut(|it| it.as_mut().map(|it| it.printed.extend([line, "\n"]))).is_some() {
+        return;
+    }
     let written = writeln!(std::io::stdout(), "{line}");
     match written {
         Ok(()) => {}
@@ -43,6 +53,21 @@ pub(crate) fn print_line(line: &str) {
             std::process::exit(1);
         }
     }
+}
+
+/// Prints a line on standard error.
+pub(crate) fn print_warning(line: &str) {
+    CAPTURED.with_borrow_mut(|captured| match captured {
+        Some(output) => output.warnings.extend(["Warning: ", line, "\n"]),
+        None => eprintln!("kubectl-basalt: {line}"),
+    });
+}
+
+/// Runs a command, and returns its lines and warnings instead of printing them.
+pub(crate) fn capture(command: impl FnOnce() -> anyhow::Result<()>) -> Output {
+    CAPTURED.set(Some(Output::default()));
+    let error = command().err().map(|error| CommandError(basalt_telemetry::sentence(&*error)));
+    Output { error, ..CAPTURED.take().unwrap_or_default() }
 }
 
 /// Prints a document.
@@ -64,6 +89,11 @@ pub(crate) fn bytes(bytes: u64) -> String {
         unit += 1;
     }
     format!("{}.{} {}", whole / 1024, whole % 1024 * 10 / 1024, UNITS[unit])
+}
+
+/// Formats milliseconds since the Unix epoch in RFC 3339, in UTC and to the second.
+pub(crate) fn time(ms: u64) -> String {
+    k8s_openapi::jiff::Timestamp::from_second((ms / 1_000).cast_signed()).unwrap_or_default().to_string()
 }
 
 /// Formats a count with a noun, which gets an "s" in the plural.

@@ -205,7 +205,16 @@ impl Settings {
         Duration::from_secs(self.deadline_s.min(u32::MAX.into()))
     }
 
+    /// Returns a copy that stays with this cluster when the settings file changes. It shares the connection
+    /// to Kubernetes, if there is one yet.
+    pub(crate) fn pinned(&self) -> anyhow::Result<Self> {
+        Ok(Self { given_file: Ok(self.file()?).into(), ..self.clone() })
+    }
+
     fn file(&self) -> anyhow::Result<SettingsFile> {
+        if let Some(Ok(file)) = self.given_file.get() {
+            return Ok(file.clone());
+        }
         if let Some(path) = &self.config {
             return Ok(self
                 .given_file

@@ -1,10 +1,13 @@
-// Additions to pages that the server has rendered: live updates, search while typing, keys and the theme.
+// Additions to pages that the server has rendered: live updates, search while typing, the selection, the
+// command of a form, keys and the theme.
 "use strict";
 
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 15000;
 const TYPING_MS = 150;
+const PREVIEW_MS = 400;
 const one = (selector) => document.querySelector(selector);
+const all = (selector, root = document) => [...root.querySelectorAll(selector)];
 
 // The script runs before the body is drawn, so a stored theme never flashes.
 if (localStorage.theme) document.documentElement.dataset.theme = localStorage.theme;
@@ -41,16 +44,52 @@ function schedule(delay) {
   timer = setTimeout(refresh, delay);
 }
 
+// Returns a page, or null if the server does not answer.
+async function load(address, options) {
+  try {
+    const response = await fetch(address, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) });
+    return new DOMParser().parseFromString(await response.text(), "text/html");
+  } catch {
+    return null;
+  }
+}
+
+// Shows the command of the form. One for earlier values is dimmed until then.
+function preview(delay) {
+  const [button, request] = [one("#preview"), ++latest];
+  button.hidden = true;
+  one("#command").ariaBusy = "true";
+  setTimeout(async () => {
+    if (request !== latest) return;
+    const page = await load(button.formAction, { method: "POST", body: new URLSearchParams(new FormData(button.form)) });
+    if (request !== latest) return;
+    one("#command").replaceChildren(...(page?.querySelector("#command")?.childNodes ?? []));
+    one("#command").ariaBusy = null;
+  }, delay);
+}
+
+// Gives each cell the title of its column, so that a narrow screen can show a row as a card.
+function label(page) {
+  for (const table of all("table", page)) {
+    const titles = all("th", table).map((cell) => cell.textContent);
+    table.className = "labelled";
+    for (const row of table.tBodies[0].rows) {
+      // A shorter row lies beside cells that span several rows.
+      const skipped = titles.length - [...row.cells].reduce((sum, cell) => sum + cell.colSpan, 0);
+      for (const cell of row.cells) cell.dataset.label = cell.colSpan > 1 ? "" : titles[skipped + cell.cellIndex];
+    }
+  }
+}
+
+function select(isChosen) {
+  for (const box of all(".pick")) box.checked = isChosen(box);
+  if (one("#all")) one("#all").checked = !one(".pick:not(:checked)");
+}
+
 async function refresh() {
   if (document.hidden || !document.body.hasAttribute("data-live")) return;
   const request = ++latest;
-  let page = null;
-  try {
-    const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    page = new DOMParser().parseFromString(await response.text(), "text/html");
-  } catch {
-    // The banner below reports it.
-  }
+  const page = await load(location.href);
   if (request !== latest) return;
   const isPage = Boolean(page?.querySelector("#main"));
   one("#offline").hidden = isPage;
@@ -63,8 +102,14 @@ function update(page) {
   const address = focused.getAttribute("href");
   document.title = page.title;
   document.body.toggleAttribute("data-live", page.body.hasAttribute("data-live"));
+  const chosen = all(".pick:checked").map((box) => box.value);
+  const picked = focused.matches(".pick") && focused.value;
+  page.querySelector("details")?.toggleAttribute("open", Boolean(one("details[open]")));
+  label(page);
   for (const id of ["#top", "#main"]) morph(one(id), page.querySelector(id));
-  // The focus stays with its object when the rows change their order.
+  // The selection and the focus stay with their objects when the rows change their order.
+  select((box) => chosen.includes(box.value));
+  if (picked) (all(".pick").find((box) => box.value === picked) || one("#main")).focus({ preventScroll: true });
   if (address && (focused.getAttribute("href") !== address || !focused.isConnected)) {
     const link = [...document.querySelectorAll("main a")].find((it) => it.getAttribute("href") === address);
     (link || one("#main")).focus({ preventScroll: true });
@@ -83,20 +128,23 @@ const KEYS = {
   k: () => focusRow(-1),
   "[": () => one("a[rel=prev]")?.click(),
   "]": () => one("a[rel=next]")?.click(),
+  x: () => document.activeElement.closest("tr")?.querySelector(".pick")?.click(),
   t: switchTheme,
 };
-for (const digit of "12345678") KEYS[digit] = () => one(`#top nav a:nth-child(${digit})`).click();
+for (const digit of "12345678") KEYS[digit] = () => one(`#top nav a:nth-child(${digit})`)?.click();
 
 addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
   if (event.key === "Escape") return one("#cancel") ? one("#cancel").click() : one("#main").focus({ preventScroll: true });
   if (event.target.id === "search" && event.key === "ArrowDown") focusRow(1);
-  else if (!event.target.matches("input") && Object.hasOwn(KEYS, event.key)) KEYS[event.key]();
+  else if (!event.target.matches("input:not(.pick), select") && Object.hasOwn(KEYS, event.key)) KEYS[event.key]();
   else return;
   event.preventDefault();
 });
 
 addEventListener("input", ({ target }) => {
+  if (target.form?.id === "selection") select((box) => (target.id === "all" ? target : box).checked);
+  if (one("#preview") && target.name !== "confirm") preview(PREVIEW_MS);
   if (target.id !== "search") return;
   history.replaceState(null, "", `?${new URLSearchParams(new FormData(target.form))}`);
   latest++;
@@ -105,4 +153,13 @@ addEventListener("input", ({ target }) => {
 
 addEventListener("click", ({ target }) => target.closest("#theme") && switchTheme());
 addEventListener("visibilitychange", () => schedule(0));
-addEventListener("DOMContentLoaded", () => schedule(REFRESH_MS));
+// A second click would run the action again.
+addEventListener("submit", ({ submitter }) => submitter?.matches(".primary") && (submitter.disabled = true));
+addEventListener("pageshow", () => {
+  one("button.primary")?.removeAttribute("disabled");
+  if (one("#preview")) preview(0);
+});
+addEventListener("DOMContentLoaded", () => {
+  label(document);
+  schedule(REFRESH_MS);
+});

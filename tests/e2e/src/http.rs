@@ -21,6 +21,13 @@ pub struct WebPage {
 }
 
 impl WebPage {
+    /// Returns the page at an address that `kubectl basalt ui` has printed.
+    #[must_use]
+    pub fn at(url: &str) -> Option<Self> {
+        let (address, token) = url.strip_prefix("http://")?.strip_suffix('/')?.split_once('/')?;
+        Some(Self { address: address.parse().ok()?, token: token.to_owned() })
+    }
+
     /// Finds the page of a state folder.
     pub fn of(state: &Path) -> io::Result<Self> {
         let ports: serde_json::Value = serde_json::from_slice(&fs::read(state.join("ports.json"))?)?;

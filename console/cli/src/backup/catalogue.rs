@@ -8,11 +8,11 @@ use basalt_client::Client;
 use basalt_model::{NodeName, RunningTime, VolumeId};
 use basalt_plan::claim_record::SavedSettings;
 use futures::{StreamExt as _, stream};
-use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::objects::fresh_name;
 use super::printable;
+use crate::output::print_warning;
 use crate::settings::Settings;
 use crate::wait::{Poll, until};
 
@@ -136,7 +136,7 @@ pub(super) fn document(backup: &BackupInfo) -> Value {
 
 /// Returns the time of the data, in UTC.
 pub(super) fn taken_at(backup: &BackupInfo) -> String {
-    Timestamp::from_second((backup.taken_at_ms / 1_000).cast_signed()).unwrap_or_default().to_string()
+    crate::output::time(backup.taken_at_ms)
 }
 
 /// Returns the backup's claim, or else its volume.
@@ -147,7 +147,7 @@ pub(super) fn origin(backup: &BackupInfo) -> &str {
 /// Tells the user if a backup has holes.
 pub(super) fn warn_of_holes(backup: &BackupInfo) {
     if let Some(loss) = backup.loss() {
-        eprintln!("kubectl-basalt: {}: {loss}; a restore has media errors there", backup.id);
+        print_warning(&format!("{}: {loss}; a restore has media errors there", backup.id));
     }
 }
 

@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 
 use super::objects::{Objects, name_of, text};
 use crate::kubernetes::{Kubernetes, object_name};
+use crate::output::print_warning;
 
 /// Parameters of a class that reach the node through the PersistentVolume.
 const OF_NODE: [&str; 3] = ["attach", "authentication", "transport"];
@@ -63,14 +64,9 @@ impl ClaimArguments {
         let mut saved =
             SavedSettings::of(about).class.filter(|name| self.class.is_none() && !name.is_empty());
         if let Some(absent) = saved.take_if(|name| all.iter().all(|class| name_of(class) != name)) {
-            eprintln!("kubectl-basalt: this cluster lacks the backup's class {}", super::printable(&absent));
+            print_warning(&format!("this cluster lacks the backup's class {}", super::printable(&absent)));
         }
-        let is_meant = |class: &&Value| match self.class.as_ref().or(saved.as_ref()) {
-            Some(name) => name_of(class) == name,
-            None if all.len() == 1 => true,
-            None => class["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"] == "true",
-        };
-        let class = match all.iter().find(is_meant) {
+        let class = match choose_class(&all, self.class.as_deref().or(saved.as_deref())) {
             Some(class) => class.clone(),
             None if all.is_empty() && self.class.is_none() => Value::Null,
             None => bail!(
@@ -80,6 +76,15 @@ impl ClaimArguments {
         };
         Ok(Some(Claim { flags: self, namespace, name, class }))
     }
+}
+
+/// Returns the class of this name, or else the default or only one.
+pub(crate) fn choose_class<'a>(all: &'a [Value], name: Option<&str>) -> Option<&'a Value> {
+    all.iter().find(|class| match name {
+        Some(name) => name_of(class) == name,
+        None if all.len() == 1 => true,
+        None => class["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"] == "true",
+    })
 }
 
 impl Claim<'_> {
@@ -138,7 +143,7 @@ impl Claim<'_> {
     ) -> anyhow::Result<()> {
         let [persistent, claim] = self.objects(volume, about)?;
         if !dry_run {
-            self.warnings(&volume["spec"]).iter().for_each(|warning| eprintln!("kubectl-basalt: {warning}"));
+            self.warnings(&volume["spec"]).iter().for_each(|warning| print_warning(warning));
         }
         let (name, volumes) = (name_of(volume), Objects::of::<PersistentVolume>(kubernetes));
         let claims = Objects::of::<PersistentVolumeClaim>(kubernetes).within(self.namespace);

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::catalogue::Catalogue;
 use super::objects::{Objects, connect, fresh_name, is_ready, name_of, state, text};
 use super::{Standbys, report, target};
-use crate::output::Format;
+use crate::output::{Format, print_warning};
 use crate::settings::Settings;
 use crate::wait::{Poll, WaitArguments, until};
 
@@ -73,7 +73,7 @@ pub(super) async fn create(
         .await?;
     let status = backups.require(&name).await?["status"].take();
     if status["conditions"][0]["reason"] == READY_WITH_HOLES {
-        eprintln!("kubectl-basalt: backup {name}: {}", state(&status));
+        print_warning(&format!("backup {name}: {}", state(&status)));
     }
     let words = match is_ready(&status) {
         true => format!("backup {name} is ready: {}", text(&status["backupId"])),

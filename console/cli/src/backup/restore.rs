@@ -13,12 +13,12 @@ use super::claim::{Claim, ClaimArguments};
 use super::objects::{Objects, connect, fresh_name, is_ready, name_of, state, text};
 use super::{report, target};
 use crate::kubernetes::Kubernetes;
-use crate::output::{Format, parse_bytes};
+use crate::output::{Format, parse_bytes, print_warning};
 use crate::settings::Settings;
 use crate::wait::WaitArguments;
 
 /// Annotation of a restored Volume with its claim.
-pub(super) const CLAIM_ANNOTATION: &str = "basalt.storage/claim";
+pub(crate) const CLAIM_ANNOTATION: &str = "basalt.storage/claim";
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct RestoreArguments {
@@ -105,7 +105,7 @@ pub(super) async fn promote(
     let mut volume = volumes.require(name).await?;
     ensure!(volume["spec"]["restore"].is_object(), "volume {name} is no standby");
     if !has_data(&volume["status"]) {
-        eprintln!("kubectl-basalt: volume {name} has no data yet: {}", state(&volume["status"]));
+        print_warning(&format!("volume {name} has no data yet: {}", state(&volume["status"])));
     }
     let mut change = json!({"restore": {"standby": false}});
     let about = origin(settings, &volume, &asked.claim).await?;

@@ -8,7 +8,7 @@ use maud::{Markup, html};
 use super::layout::Page;
 use super::overview::cards;
 use super::query::{Query, link};
-use super::widgets::{badge, choices, heading, paged, table};
+use super::widgets::{action, badge, choices, heading, paged, table};
 use crate::activity::{Activity, Topic};
 use crate::monitor::State;
 use crate::schedule::relative;
@@ -43,18 +43,24 @@ pub(super) fn page(state: &State, query: &Query, section: &str) -> Page {
         matches(&[&it.name, &it.volume, title(state, &it.volume), &it.state, &it.cells.join(" ")])
     });
     let (shown, pager) = paged(&found, query);
-    let is_shown = |object: (&str, &str)| shown.iter().any(|it| object == (list.topic.noun(), &*it.name));
+    let findings =
+        state.findings.iter().filter(|it| shown.iter().any(|row| it.concerns(list.topic.noun(), &row.name)));
     let body = html! {
         (heading(list.title, found.len(), query, "Search names, claims and states", &["kind"]))
         (tabs(query, section))
         @if let Some(error) = &index.error {
             p.banner.warn { "This list needs its CRD, and the right to list and watch it: " (error) }
         }
-        (cards(state, state.findings.iter().filter(|finding| is_shown(finding.object()))))
+        (cards(state, findings))
         (list.table(state, shown, if index.is_loaded { "None found." } else { "The list is not known." }))
         (pager)
         @if list.topic == Topic::Backup {
-            p.note { code { "kubectl basalt backup list" } " also shows the backups that have no object here." }
+            p.note { "A store may have more backups, such as those of other clusters." }
+            div.actions {
+                @for it in super::store::targets(state) {
+                    (browse(&format!("Browse {}", it.name), &it.name, ""))
+                }
+            }
         }
     };
     Page::new(list.section, list.title, body)
@@ -82,7 +88,9 @@ pub(super) fn of_volume(state: &State, name: &str) -> Markup {
             section {
                 div.heading {
                     h2 { (list.title) }
-                    @if found.len() > VOLUME_ROWS_MAX { a href=(list.address(name)) { "Show all " (found.len()) } }
+                    @if found.len() > VOLUME_ROWS_MAX {
+                        a href=(list.address(name)) { "Show all " (found.len()) }
+                    }
                 }
                 (list.table(state, &found[..found.len().min(VOLUME_ROWS_MAX)], ""))
             }
@@ -110,21 +118,42 @@ impl List {
                 td.name {
                     a href=(link("events", &[("q", &one.name)])) { (one.name) }
                     @if ![&*one.name, ""].contains(&title(state, &one.volume)) {
-                        small { a href=(link("volume", &[("name", &one.volume)])) { (title(state, &one.volume)) } }
+                        small {
+                            a href=(link("volume", &[("name", &one.volume)])) { (title(state, &one.volume)) }
+                        }
                     }
                 }
                 td { (badge(&one.state)) @if let Some(percent) = one.percent { " " (percent) "%" } }
                 @if has_time { td { (one.taken_at.map_or(UNKNOWN.to_owned(), |at| relative(at, now))) } }
                 @for cell in &one.cells { td.prose { (cell) } }
+                td.number { (actions(state, one)) }
             }
         };
-        let mut titles = [&["Name", "State", "Data from"][..], self.topic.columns()].concat();
+        let mut titles = [&["Name", "State", "Data from"][..], self.topic.columns(), &[""]].concat();
         titles.retain(|title| has_time || *title != "Data from");
         table(&titles, rows.iter().map(row), none)
     }
 }
 
+fn actions(state: &State, row: &Activity) -> Markup {
+    match (row.topic, &*row.state) {
+        (Topic::Target, _) => browse("Browse", &row.name, ""),
+        (Topic::Backup, "Ready") => browse("Restore or delete", &row.target, &row.name),
+        (Topic::Restore, "Standby" | "Promoting") => action("Promote", "promote", &row.name),
+        (Topic::Revert, "Undoable") => html! {
+            @if let Some(volume) = state.records.volume_named(&row.name) {
+                (action("Undo", "undo", &volume.id.to_string()))
+            }
+        },
+        _ => html! {},
+    }
+}
+
+fn browse(label: &str, target: &str, search: &str) -> Markup {
+    html! { a.button href=(link("store", &[("target", target), ("q", search)])) { (label) } }
+}
+
 /// Returns the claim of a volume, or else its name.
-fn title<'a>(state: &'a State, volume: &'a str) -> &'a str {
+pub(super) fn title<'a>(state: &'a State, volume: &'a str) -> &'a str {
     state.objects.bindings.get(volume).next().map_or(volume, |binding| &binding.claim)
 }

@@ -39,7 +39,7 @@ impl Page {
     }
 }
 
-pub(super) fn frame(state: &State, page: &Page, notice: Option<&str>) -> Markup {
+pub(super) fn frame(state: &State, page: &Page, notice: Option<&Markup>) -> Markup {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -55,17 +55,18 @@ pub(super) fn frame(state: &State, page: &Page, notice: Option<&str>) -> Markup 
                 a.skip href="#main" { "Skip to the content" }
                 (header(state, page.section))
                 p #offline .banner.bad role="alert" hidden {
-                    "This page is out of date: kubectl basalt ui does not answer. Start it again, and open the \
-                     address that it prints."
+                    "This page is out of date: kubectl basalt ui does not answer. Start it again, and open \
+                     the address that it prints."
                 }
                 main #main tabindex="-1" {
                     div.banners { (banners(state, notice)) }
                     (page.body)
                 }
                 footer {
-                    span { kbd { "1" } "–" kbd { "8" } " sections" }
+                    span { kbd { "1" } "–" kbd { (sections(state).count()) } " sections" }
                     span { kbd { "/" } " search" }
                     span { kbd { "j" } kbd { "k" } " rows" }
+                    span { kbd { "x" } " select" }
                     span { kbd { "[" } kbd { "]" } " pages" }
                     span { kbd { "t" } " theme" }
                 }
@@ -74,13 +75,22 @@ pub(super) fn frame(state: &State, page: &Page, notice: Option<&str>) -> Markup 
     }
 }
 
+/// Returns true for a page that would stay empty without Kubernetes.
+pub(super) fn is_hidden(state: &State, page: &str) -> bool {
+    !state.has_kubernetes && ["events", "schedules", "backups"].contains(&page)
+}
+
+fn sections(state: &State) -> impl Iterator<Item = (&'static str, &'static str)> {
+    SECTIONS.into_iter().filter(|(_, link)| !is_hidden(state, link))
+}
+
 fn header(state: &State, section: &str) -> Markup {
     let verdict = Verdict::of(state);
     html! {
         header #top {
             a.brand href="./" { img src="icon.svg" alt="" width="22" height="22"; "Basalt" }
             nav aria-label="Sections" {
-                @for (name, link) in SECTIONS {
+                @for (name, link) in sections(state) {
                     a href=(link) aria-current=[(name == section).then_some("page")] { (name) }
                 }
             }
@@ -95,14 +105,14 @@ fn header(state: &State, section: &str) -> Markup {
     }
 }
 
-fn banners(state: &State, notice: Option<&str>) -> Markup {
+fn banners(state: &State, notice: Option<&Markup>) -> Markup {
     html! {
-        @if let Some(notice) = notice { p.banner.good role="status" { (notice) } }
+        @if let Some(notice) = notice { (notice) }
         @if state.outage.is_some() && state.is_loaded {
             p.banner.bad { "The control plane does not answer. This page shows the last known state." }
         }
         @if let Some(error) = state.objects.errors().next() {
-            p.banner.warn { "Claims, pods or events may be missing: " (error) }
+            p.banner.warn { "Problems, claims, pods or events may be missing: " (error) }
         }
     }
 }

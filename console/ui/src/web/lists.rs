@@ -2,13 +2,15 @@
 
 use std::cmp::Reverse;
 
-use basalt_model::{Snapshot, TrashItem, VolumeState};
+use basalt_model::{Snapshot, TrashItem, Volume, VolumeState};
+use basalt_problems::{Object, Owners};
 use maud::{Markup, html};
 
 use super::layout::Page;
 use super::query::{Query, link};
 use super::widgets::{
-    PAGE_ROWS, action, badge, choices, damage_badge, heading, node_link, paged, table, volume_address,
+    PAGE_ROWS, action, badge, choices, damage_badge, heading, node_link, paged, selection, table, tick,
+    volume_address,
 };
 use crate::kubernetes::Occurrence;
 use crate::monitor::State;
@@ -17,62 +19,124 @@ use crate::words::{UNKNOWN, ago, size};
 /// Events that the page of an object shows.
 const OBJECT_EVENTS_MAX: usize = 10;
 
+/// Row of a list of volumes or snapshots.
+pub(super) enum Row<'a, T> {
+    /// Object that the control plane has no record of.
+    Pending(&'a Object),
+    Recorded(&'a T),
+}
+
+impl<'a, T> Row<'a, T> {
+    pub(super) fn all(pending: Vec<&'a Object>, recorded: Vec<&'a T>) -> Vec<Self> {
+        pending.into_iter().map(Self::Pending).chain(recorded.into_iter().map(Self::Recorded)).collect()
+    }
+}
+
 pub(super) fn snapshots(state: &State, query: &Query) -> Page {
-    let matches = query.search();
+    let (matches, owners) = (query.search(), Owners::new(&state.records.volumes.items));
     let is_wanted = |snapshot: &&Snapshot| {
-        let title = state.records.volumes.get(snapshot.source).map_or("", |volume| state.title(volume));
-        matches(&[snapshot.name.as_str(), snapshot.volume.as_str(), title])
+        let (name, title) =
+            owners.of(snapshot).volume().map(|it| (it.name.as_str(), state.title(it))).unwrap_or_default();
+        matches(&[snapshot.name.as_str(), snapshot.volume.as_str(), name, title])
     };
     let mut found: Vec<_> = state.records.snapshots.items.iter().filter(is_wanted).collect();
     found.sort_unstable_by_key(|snapshot| Reverse((snapshot.created_at, snapshot.id)));
+    let mut pending = state.pending("snapshot");
+    pending.retain(|it| matches(&[&it.name, &it.volume, &it.phase]));
+    let found = Row::all(pending, found);
     let (shown, pager) = paged(&found, query);
     let body = html! {
         (heading("Snapshots", found.len(), query, "Search snapshots, claims and volumes", &[]))
-        (super::activities::tabs(query, "Snapshots"))
-        (snapshot_table(state, shown, true))
+        @if state.has_kubernetes { (super::activities::tabs(query, "Snapshots")) }
+        (snapshot_table(state, shown, Some(&owners)))
         (pager)
     };
     Page::new("Snapshots", "Snapshots", body)
 }
 
-pub(super) fn snapshot_table(state: &State, snapshots: &[&Snapshot], names_volume: bool) -> Markup {
-    let row = |snapshot: &&Snapshot| {
-        let phase = match &snapshot.state {
-            VolumeState::Online => "Ready",
-            other => (state.diagnosis.volume_phase)(other),
-        };
-        let id = snapshot.id.to_string();
-        html! {
-            td.name { (snapshot.name) }
-            @if names_volume {
-                td.name {
-                    @match state.records.volumes.get(snapshot.source) {
-                        Some(volume) => { a href=(volume_address(volume)) { (state.title(volume)) } },
-                        None => { (snapshot.volume) small { "deleted" } },
-                    }
-                }
-            }
-            td {
-                (badge(phase))
-                (damage_badge(snapshot.integrity.as_ref()))
-                @if let Some(progress) = snapshot.copy_progress() { small { (progress) } }
-            }
-            td { (ago(snapshot.taken_at.unwrap_or(snapshot.created_at).0)) }
-            td.number { (size(snapshot.size)) }
-            td.number { (snapshot.observed.as_ref().and_then(|it| it.allocated).map_or(UNKNOWN.into(), size)) }
-            td.number { (state.space.get(&snapshot.id).map_or(UNKNOWN.into(), |it| size(it.exclusive))) }
-            td.number {
-                @match snapshot.state {
-                    VolumeState::Deleting => {},
-                    VolumeState::Released => { (action("Bring back", "restore", &id)) },
-                    _ => { (action("Delete", "delete-snapshot", &id)) },
+/// Returns the snapshots of a volume, also those from before a revert, the newest first.
+pub(super) fn snapshots_of<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Snapshot> {
+    let owners = Owners::new(&state.records.volumes.items);
+    let is_own = |it: &&Snapshot| owners.of(it).volume().is_some_and(|owner| owner.id == volume.id);
+    let mut found: Vec<_> = state.records.snapshots.items.iter().filter(is_own).collect();
+    found.sort_unstable_by_key(|snapshot| Reverse((snapshot.created_at, snapshot.id)));
+    found
+}
+
+/// Returns the use of a snapshot that the operator keeps for itself. No action applies to such a one.
+pub(super) fn purpose(snapshot: &Snapshot) -> Option<&'static str> {
+    match snapshot.import {
+        Some(_) => Some("data of a standby or restore"),
+        None => snapshot.is_internal().then_some("base of a backup"),
+    }
+}
+
+/// Returns a table of snapshots; with `owners`, it names their volumes.
+pub(super) fn snapshot_table(
+    state: &State,
+    rows: &[Row<'_, Snapshot>],
+    owners: Option<&Owners<'_>>,
+) -> Markup {
+    let row = |row: &Row<'_, Snapshot>| match row {
+        Row::Recorded(snapshot) => snapshot_row(state, snapshot, owners),
+        Row::Pending(object) => html! {
+            td.name { (object.name) }
+            @if owners.is_some() { td.name { (object.volume) } }
+            td { (badge(&object.phase)) }
+            td.prose.quiet colspan="5" { (obstacle(state, "snapshot", &object.name)) }
+        },
+    };
+    let mut titles = vec!["Snapshot", "Volume", "State", "Taken", ">Size", ">Used", ">Deleting frees", ""];
+    titles.retain(|title| owners.is_some() || *title != "Volume");
+    html! {
+        (table(&titles, rows.iter().map(row), "No snapshots.")) (selection(&[("Delete", "delete-snapshot")]))
+    }
+}
+
+/// Returns the message of the worst problem that concerns an object.
+pub(super) fn obstacle<'a>(state: &'a State, noun: &str, name: &str) -> &'a str {
+    state.findings.iter().find(|it| it.concerns(noun, name)).map_or("", |it| &it.message)
+}
+
+fn snapshot_row(state: &State, snapshot: &Snapshot, owners: Option<&Owners<'_>>) -> Markup {
+    let phase = match &snapshot.state {
+        VolumeState::Online => "Ready",
+        other => (state.diagnosis.volume_phase)(other),
+    };
+    let id = snapshot.id.to_string();
+    let has_actions = purpose(snapshot).is_none()
+        && !matches!(snapshot.state, VolumeState::Deleting | VolumeState::Released);
+    html! {
+        td.name {
+            @if has_actions { (tick(&id, snapshot.name.as_str())) }
+            (snapshot.name)
+            @if let Some(purpose) = purpose(snapshot) { small { (purpose) } }
+        }
+        @if let Some(owner) = owners.map(|all| all.of(snapshot)) {
+            td.name {
+                @match owner.volume() {
+                    Some(volume) => { a href=(volume_address(volume)) { (state.title(volume)) } },
+                    None => { (snapshot.volume) small { (owner.note().unwrap_or_default()) } },
                 }
             }
         }
-    };
-    let mut titles = vec!["Snapshot", "Volume", "State", "Taken", ">Size", ">Used", ">Deleting frees", ""];
-    titles.retain(|title| names_volume || *title != "Volume");
-    table(&titles, snapshots.iter().map(row), "No snapshots.")
+        td {
+            (badge(phase))
+            (damage_badge(snapshot.integrity.as_ref()))
+            @if let Some(progress) = snapshot.copy_progress() { small { (progress) } }
+        }
+        td { (ago(snapshot.taken_at.unwrap_or(snapshot.created_at).0)) }
+        td.number { (size(snapshot.size)) }
+        td.number { (snapshot.observed.as_ref().and_then(|it| it.allocated).map_or(UNKNOWN.into(), size)) }
+        td.number { (state.space.get(&snapshot.id).map_or(UNKNOWN.into(), |it| size(it.exclusive))) }
+        td.number {
+            @if has_actions {
+                (action("Clone", "clone", &id)) " "
+                @if state.has_kubernetes { (action("Back up", "backup", &id)) " " }
+                (action("Delete", "delete-snapshot", &id))
+            } @else if snapshot.state == VolumeState::Released { (action("Bring back", "restore", &id)) }
+        }
+    }
 }
 
 pub(super) fn events(state: &State, query: &Query) -> Page {
@@ -94,14 +158,15 @@ pub(super) fn events(state: &State, query: &Query) -> Page {
     Page::new("Events", "Events", body)
 }
 
-/// Returns the latest events of some objects, which are given by kind and name.
+/// Returns the section with the latest events of some objects, which are given by kind and name.
 pub(super) fn events_of(state: &State, objects: &[(&str, &str)]) -> Markup {
     let mut events = Vec::new();
     for (kind, name) in objects {
         let named = state.objects.events.iter().flat_map(|all| all.get(name));
         events.extend(named.filter(|event| event.kind == *kind));
     }
-    event_table(state, events.into_iter(), OBJECT_EVENTS_MAX, false)
+    let table = event_table(state, events.into_iter(), OBJECT_EVENTS_MAX, false);
+    html! { @if state.has_kubernetes { section { h2 { "Events" } (table) } } }
 }
 
 /// Returns the newest `count` events.
@@ -150,13 +215,17 @@ pub(super) fn trash(state: &State, query: &Query) -> Page {
     let row = |item: &&TrashItem| {
         let id = item.id.to_string();
         html! {
-            td.name { (item.name) small { (id) } }
+            td.name { @if !item.purging { (tick(&id, &item.name)) } (item.name) small { (id) } }
             td.name { @if let Some(volume) = &item.snapshot_of { "Snapshot" small { "of " (volume) } } @else { "Volume" } }
             td { (node_link(item.placement.node.as_str())) }
             td { (ago(item.deleted_at.0)) }
             td { @if item.purging { (badge("Deleting")) } @else { (item.remaining.in_words()) } }
             td.number { (size(item.size)) }
-            td.number { @if !item.purging { (action("Bring back", "restore", &id)) " " (action("Purge", "purge", &id)) } }
+            td.number {
+                @if !item.purging {
+                    (action("Bring back", "restore", &id)) " " (action("Purge", "purge", &id))
+                }
+            }
         }
     };
     let titles = ["Name", "Kind", "Node", "Deleted", "Kept for", ">Size", ""];
@@ -164,6 +233,7 @@ pub(super) fn trash(state: &State, query: &Query) -> Page {
     let body = html! {
         (heading("Trash", found.len(), query, "Search names and ids", &[]))
         (table(&titles, shown.iter().map(row), none))
+        (selection(&[("Purge", "purge")]))
         (pager)
         p.note { (retention(state)) }
     };

@@ -10,19 +10,21 @@ mod activities;
 mod chart;
 mod forms;
 mod guard;
+mod jobs;
 mod layout;
 mod lists;
 mod nodes;
 mod overview;
+mod plugin;
 mod query;
 mod schedules;
+mod store;
 mod volumes;
 mod widgets;
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::Request;
@@ -33,10 +35,14 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 pub use guard::{Token, TokenError};
+pub use plugin::{CommandError, Output, Plugin};
+pub(crate) use store::Listing;
 
 use crate::Monitor;
 use crate::monitor::State;
 use actions::{ActionError, Plan};
+use forms::Stage;
+use jobs::Jobs;
 use layout::Page;
 use query::Query;
 
@@ -44,18 +50,26 @@ use query::Query;
 const FORM_BYTES_MAX: usize = 8 << 10;
 /// Time in which a form must arrive.
 const FORM_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for an action. After it, the page says that the outcome is unknown.
-const ACTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Results of actions that are remembered; the oldest is dropped.
-const NOTICES_MAX: usize = 64;
+/// Time for which a form waits for its action. After it, the next page shows the progress.
+const ACTION_WAIT: Duration = Duration::from_secs(10);
+/// Name of the downloaded support bundle.
+const BUNDLE: &str = "basalt-support.tar.gz";
 
 /// Clients with the user's rights.
 #[derive(Clone)]
 pub struct Clients {
-    /// Client for changes to objects.
-    pub kubernetes: kube::Client,
-    /// Client for the operations that have no object: moves, scrubs, drains and purges.
+    /// Client for changes to objects; `None` in a cluster without an operator.
+    pub kubernetes: Option<kube::Client>,
+    /// Client that checks which data a name stands for.
     pub control_plane: basalt_client::Client,
+    /// Runner of all actions for which the plugin has a command.
+    pub plugin: Plugin,
+}
+
+impl Clients {
+    fn kube(&self) -> Result<&kube::Client, ActionError> {
+        self.kubernetes.as_ref().ok_or(ActionError::NeedsOperator)
+    }
 }
 
 /// Server that listens on loopback.
@@ -68,15 +82,15 @@ struct Site {
     token: Token,
     monitor: Monitor,
     clients: Clients,
-    /// Results of the last actions by number. A page names one in its query, so no link can put words there.
-    notices: Mutex<VecDeque<(u64, String)>>,
+    jobs: Jobs,
 }
 
 impl Server {
     /// Listens on a port of 127.0.0.1; with 0, on a free one.
     pub async fn bind(port: u16, token: Token, monitor: Monitor, clients: Clients) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
-        Ok(Self { listener, site: Arc::new(Site { token, monitor, clients, notices: Mutex::default() }) })
+        monitor.lock().has_kubernetes = clients.kubernetes.is_some();
+        Ok(Self { listener, site: Arc::new(Site { token, monitor, clients, jobs: Jobs::default() }) })
     }
 
     /// Returns the address of the listener.
@@ -97,7 +111,7 @@ impl Server {
 }
 
 impl Site {
-    async fn respond(&self, request: Request) -> Response {
+    async fn respond(self: &Arc<Self>, request: Request) -> Response {
         let (head, body) = request.into_parts();
         let name = match guard::admit(&head, &self.token) {
             Ok(Some(name)) => name,
@@ -107,8 +121,9 @@ impl Site {
         let query = Query::parse(head.uri.query().unwrap_or_default().as_bytes());
         let asset = |kind, text: &'static str| ([(header::CONTENT_TYPE, kind)], text).into_response();
         match (&head.method, name) {
-            (&Method::POST, "action") => {
+            (&Method::POST, "action" | "command") => {
                 match timeout(FORM_TIMEOUT, axum::body::to_bytes(body, FORM_BYTES_MAX)).await {
+                    Ok(Ok(form)) if name == "command" => self.preview(&query, &Query::parse(&form)).await,
                     Ok(Ok(form)) => self.act(&query, &Query::parse(&form)).await,
                     _ => (StatusCode::BAD_REQUEST, "the form is too long or incomplete\n").into_response(),
                 }
@@ -119,51 +134,73 @@ impl Site {
             (_, "style.css") => asset("text/css; charset=utf-8", include_str!("../../assets/style.css")),
             (_, "page.js") => asset("text/javascript; charset=utf-8", include_str!("../../assets/page.js")),
             (_, "icon.svg") => asset("image/svg+xml", include_str!("../../assets/icon.svg")),
+            (_, BUNDLE) => self.download(&query),
+            (_, "store") => self.browse(&query).await,
             _ => self.show(&query, |state| page(name, state, &query)),
         }
     }
 
     fn show(&self, query: &Query, page: impl FnOnce(&State) -> Page) -> Response {
-        let number = query.get("done").parse().ok();
-        let notice =
-            self.notices().iter().find(|(known, _)| Some(*known) == number).map(|(_, text)| text.clone());
+        let notice = query.get("done").parse().ok().and_then(|number| self.jobs.notice(number));
         let state = self.monitor.view();
         let page = page(&state);
-        (page.status, Html(layout::frame(&state, &page, notice.as_deref()).into_string())).into_response()
+        (page.status, Html(layout::frame(&state, &page, notice.as_ref()).into_string())).into_response()
     }
 
     /// Carries out a form. Shows the form again after a failure, and the changed object after a success.
-    async fn act(&self, query: &Query, form: &Query) -> Response {
+    async fn act(self: &Arc<Self>, query: &Query, form: &Query) -> Response {
+        let refuse = |error| self.show(query, |state| forms::page(state, query, &Stage::Failed(form, error)));
         let plan = Plan::of(&self.monitor.view(), query, form);
-        let outcome = match plan {
-            Ok(plan) => {
-                timeout(ACTION_TIMEOUT, plan.run(&self.clients)).await.unwrap_or(Err(ActionError::Timeout))
-            }
-            Err(error) => Err(error),
+        let (plan, number) = match plan.and_then(|plan| Ok((plan, self.jobs.add()?))) {
+            Ok(begun) => begun,
+            Err(error) => return refuse(error),
         };
-        match outcome {
-            Ok(done) => {
-                let mut notices = self.notices();
-                let number = notices.back().map_or(1, |(last, _)| last + 1);
-                if notices.len() == NOTICES_MAX {
-                    notices.pop_front();
-                }
-                notices.push_back((number, done.notice));
-                let separator = if done.next.contains('?') { '&' } else { '?' };
-                Redirect::to(&format!("{}{separator}done={number}", done.next)).into_response()
-            }
-            Err(error) => self.show(query, |state| forms::page(state, query, Some((form, &error)))),
-        }
+        let separator = if plan.next.contains('?') { '&' } else { '?' };
+        let (next, site) = (format!("{}{separator}done={number}", plan.next), Arc::clone(self));
+        let job = tokio::spawn(async move { site.jobs.run(number, plan, &site.clients).await });
+        let refusal = timeout(ACTION_WAIT, job).await.ok().and_then(|_| self.jobs.take_refusal(number));
+        refusal.map_or_else(|| Redirect::to(&next).into_response(), refuse)
     }
 
-    fn notices(&self) -> MutexGuard<'_, VecDeque<(u64, String)>> {
-        self.notices.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Shows a form with the commands that it would run.
+    async fn preview(&self, query: &Query, form: &Query) -> Response {
+        let plan = Plan::preview(&self.monitor.view(), query, form);
+        let commands = async {
+            let requests = plan?.requests(&self.clients).await?;
+            Ok(Vec::from_iter(requests.iter().map(|it| it.command(&self.clients))).join("\n"))
+        };
+        let stage = Stage::Preview(form, commands.await);
+        self.show(query, |state| forms::page(state, query, &stage))
+    }
+
+    /// Reads a store, and leads to the address that shows this reading.
+    async fn browse(&self, query: &Query) -> Response {
+        let target = query.get("target");
+        let is_target = store::targets(&self.monitor.lock()).iter().any(|it| it.name == target);
+        let is_kept = query.has("kept") && self.monitor.lock().stores.contains_key(target);
+        if is_kept || !is_target {
+            return self.show(query, |state| store::page(state, query));
+        }
+        let listing = Listing::read(&self.clients, target).await;
+        self.monitor.lock().stores.insert(target.to_owned(), listing);
+        Redirect::to(&format!("store{}", query.with("kept", "1"))).into_response()
+    }
+
+    fn download(&self, query: &Query) -> Response {
+        let headers =
+            [(header::CONTENT_TYPE, "application/gzip"), (header::CONTENT_DISPOSITION, "attachment")];
+        match query.get("done").parse().ok().and_then(|number| self.jobs.archive(number)) {
+            Some(archive) => (headers, archive).into_response(),
+            None => self.show(query, |_| Page::missing("Only the newest bundle is kept.")),
+        }
     }
 }
 
 fn page(name: &str, state: &State, query: &Query) -> Page {
     match name {
-        _ if !state.is_loaded => overview::connecting(state),
+        // A bundle is most needed while the control plane is down.
+        _ if !state.is_loaded && query.get("do") != "bundle" => overview::connecting(state),
+        _ if layout::is_hidden(state, name) => Page::missing(&ActionError::NeedsOperator.to_string()),
         "" => overview::page(state),
         "problems" => overview::problems(state, query),
         "nodes" => nodes::list(state, query),
@@ -176,7 +213,7 @@ fn page(name: &str, state: &State, query: &Query) -> Page {
         "events" => lists::events(state, query),
         "trash" => lists::trash(state, query),
         "schedules" => schedules::list(state, query),
-        "action" => forms::page(state, query, None),
+        "action" | "command" => forms::page(state, query, &Stage::Blank),
         _ => Page::missing("There is no such page."),
     }
 }

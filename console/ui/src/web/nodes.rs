@@ -39,12 +39,18 @@ pub(super) fn list(state: &State, query: &Query) -> Page {
         });
         rows.extend(pools);
     }
-    let none = "There is no such node. A StorageNode object gives Basalt a machine and its disks.";
+    let none = match state.has_kubernetes {
+        true => "There is no such node. A StorageNode object gives Basalt a machine and its disks.",
+        false => "There is no such node. kubectl-basalt create node gives Basalt a machine and its disks.",
+    };
     let body = html! {
         (heading("Nodes", found.len(), query, "Search nodes and pools", &[]))
         (table(&[&["Node", "State"][..], &POOL_TITLES].concat(), rows, none))
         (pager)
-        p.note { "Room is the total size of the thick volumes, or else of the thin ones, that a pool can still take." }
+        p.note {
+            "Room is the total size of the thick volumes, or else of the thin ones, that a pool can still \
+             take."
+        }
     };
     Page::new("Nodes", "Nodes", body)
 }
@@ -75,6 +81,7 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
             }
             div.actions {
                 a.button href=(link("volumes", &[("node", name)])) { "Its volumes" }
+                (action("Add a disk", "add-disk", name))
                 (action("Drain", "drain", name))
                 @if !node.drains.is_empty() { (action("End the drain", "undrain", name)) }
             }
@@ -87,7 +94,7 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
             section { h2 { "Disks" } (disks(node)) }
             section { h2 { "Reactors" } (table(&["Reactor", "Busy", ">Turns/s"], reactors, "No rates yet.")) }
         }
-        section { h2 { "Events" } (events_of(state, &[("StorageNode", name)])) }
+        (events_of(state, &[("StorageNode", name)]))
     };
     Page::new("Nodes", name, body)
 }
@@ -105,10 +112,14 @@ fn pool_cells(state: &State, node: &Node, name: &PoolName, loads: &BTreeMap<&Pla
     let room = room.map(|(pool, spec)| Room::new(pool, spec.over_provisioning, load.claim));
     let health = observed.filter(|_| node.liveness.is_live()).map(|pool| format!("{:?}", pool.health));
     html! {
-        td { (name) @if let Some(health) = health.filter(|health| health != "Online") { " " (badge(&health)) } }
+        td {
+            (name) @if let Some(health) = health.filter(|health| health != "Online") { " " (badge(&health)) }
+        }
         td {
             @if let Some(pool) = observed {
-                div.meter { (space_bar(pool.used, pool.capacity)) (size(pool.used)) " of " (size(pool.capacity)) }
+                div.meter {
+                    (space_bar(pool.used, pool.capacity)) (size(pool.used)) " of " (size(pool.capacity))
+                }
             } @else { (UNKNOWN) }
         }
         @for room in [room.map(|room| room.for_guarantee()), room.map(|room| room.for_promise())] {
@@ -145,7 +156,9 @@ fn disks(node: &Node) -> Markup {
         html! {
             td.prose { code { (path) } @if let Some(problem) = &disk.problem { small { (problem.message) } } }
             td { (pool) }
-            td { (badge(&if node.liveness.is_live() { format!("{:?}", disk.health) } else { "Unknown".into() })) }
+            td {
+                (badge(&if node.liveness.is_live() { format!("{:?}", disk.health) } else { "Unknown".into() }))
+            }
             td.number { (size(disk.capacity)) }
         }
     });

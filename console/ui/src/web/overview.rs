@@ -8,7 +8,7 @@ use super::chart::charts;
 use super::layout::Page;
 use super::lists::event_table;
 use super::query::{Query, link};
-use super::widgets::{badge, heading, node_address, paged, space_bar, table};
+use super::widgets::{action, badge, heading, node_address, paged, space_bar, table};
 use crate::findings::{Finding, Severity};
 use crate::monitor::State;
 use crate::words::{counted, size};
@@ -46,20 +46,30 @@ impl Verdict {
 
 /// Returns the page that stands for all others until the first state has arrived.
 pub(super) fn connecting(state: &State) -> Page {
-    Page::new("", "Connecting", html! { (verdict(state)) (cards(state, state.findings.iter())) })
+    Page::new(
+        "",
+        "Connecting",
+        html! {
+            div.heading { (verdict(state)) (action("Support bundle", "bundle", "")) }
+            (cards(state, state.findings.iter()))
+        },
+    )
 }
 
 pub(super) fn page(state: &State) -> Page {
+    let events = state.objects.events.iter().flat_map(|all| all.all());
     let members = state.summary.iter().flat_map(|summary| &summary.members);
     let body = html! {
-        (verdict(state))
+        div.heading { (verdict(state)) (action("Support bundle", "bundle", "")) }
         (cards(state, state.findings.iter()))
         (tiles(state))
         (charts(&state.stats, |frame| frame.total()))
-        div.columns {
-            section {
-                div.heading { h2 { "Latest events" } a href="events" { "All events" } }
-                (event_table(state, state.objects.events.iter().flat_map(|all| all.all()), EVENTS_MAX, true))
+        div.columns[state.has_kubernetes] {
+            @if state.has_kubernetes {
+                section {
+                    div.heading { h2 { "Latest events" } a href="events" { "All events" } }
+                    (event_table(state, events, EVENTS_MAX, true))
+                }
             }
             section {
                 div.heading { h2 { "Control plane" } }
@@ -73,13 +83,15 @@ pub(super) fn page(state: &State) -> Page {
 /// Returns the list of all problems.
 pub(super) fn problems(state: &State, query: &Query) -> Page {
     let matches = query.search();
-    let is_wanted = |it: &&Finding| matches(&[&it.subject, &it.message, it.advice.meaning]);
+    let is_wanted = |cause: &&Finding| {
+        cause.affects.iter().chain([*cause]).any(|it| matches(&[&it.subject, &it.message, it.advice.meaning]))
+    };
     let found: Vec<_> = state.findings.iter().filter(is_wanted).collect();
     let (shown, pager) = paged(&found, query);
     let row = |finding: &&Finding| {
         html! {
             td { (subject(state, finding)) }
-            td.prose { (finding.message) }
+            td.prose { (finding.message) (effects(state, finding)) }
             td.prose { (markdown(finding.advice.remedy)) }
         }
     };
@@ -93,7 +105,7 @@ pub(super) fn problems(state: &State, query: &Query) -> Page {
 
 /// Returns the cards of one object's problems.
 pub(super) fn cards_of(state: &State, kind: &str, name: &str) -> Markup {
-    cards(state, state.findings.iter().filter(|finding| finding.object() == (kind, name)))
+    cards(state, state.findings.iter().filter(|finding| finding.concerns(kind, name)))
 }
 
 /// Returns a card for each kind of problem, with its remedy.
@@ -111,18 +123,43 @@ pub(super) fn cards<'a>(state: &State, findings: impl Iterator<Item = &'a Findin
                     Severity::Progress => ("busy", "In progress"),
                 };
                 section class={ "card finding " (tone) } {
-                    div.heading { h2 { (markdown(advice.meaning)) } span class={ "badge " (tone) } { (word) } }
+                    div.heading {
+                        h2 { (markdown(advice.meaning)) } span class={ "badge " (tone) } { (word) }
+                    }
                     ul {
                         @for finding in group.iter().take(CARD_LINES_MAX) {
-                            li { (subject(state, finding)) " " span.quiet { (finding.message) } }
+                            li {
+                                (subject(state, finding)) " " span.quiet { (finding.message) }
+                                (effects(state, finding))
+                            }
                         }
                         @if group.len() > CARD_LINES_MAX {
-                            li { a href=(link("problems", &[("q", advice.meaning)])) { "Show all " (group.len()) } }
+                            li {
+                                a href=(link("problems", &[("q", advice.meaning)])) {
+                                    "Show all " (group.len())
+                                }
+                            }
                         }
                     }
                     @if *severity != Severity::Progress && !advice.remedy.is_empty() {
                         p.remedy { strong { "What to do: " } (markdown(advice.remedy)) }
                     }
+                }
+            }
+        }
+    }
+}
+
+/// Returns the first objects that a problem affects, and the number of the others.
+fn effects(state: &State, cause: &Finding) -> Markup {
+    html! {
+        @if !cause.affects.is_empty() {
+            ul.effects {
+                @for effect in cause.affects.iter().take(CARD_LINES_MAX) {
+                    li { "Affects " (subject(state, effect)) " " span.quiet { (effect.message) } }
+                }
+                @if cause.affects.len() > CARD_LINES_MAX {
+                    li { "and " (cause.affects.len() - CARD_LINES_MAX) " more" }
                 }
             }
         }
@@ -149,10 +186,7 @@ fn subject(state: &State, finding: &Finding) -> Markup {
 
 /// Renders the code spans of the manual's Markdown, and the text of its links.
 fn markdown(text: &str) -> Markup {
-    let mut plain = text.replace('[', "");
-    while let Some((before, rest)) = plain.split_once("](") {
-        plain = format!("{before}{}", rest.split_once(')').map_or("", |(_, after)| after));
-    }
+    let plain = basalt_problems::plain(text);
     html! {
         @for (index, part) in plain.split('`').enumerate() {
             @if index % 2 == 1 { code { (part) } } @else { (part) }

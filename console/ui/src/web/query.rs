@@ -7,8 +7,27 @@ use std::collections::BTreeMap;
 pub(super) struct Query(BTreeMap<String, String>);
 
 impl Query {
+    /// Parses the fields. One that is repeated, as by check boxes, becomes a [list](Self::list).
     pub(super) fn parse(encoded: &[u8]) -> Self {
-        Self(form_urlencoded::parse(encoded).into_owned().collect())
+        let mut fields = BTreeMap::<String, String>::new();
+        for (name, value) in form_urlencoded::parse(encoded).into_owned() {
+            fields.entry(name).and_modify(|list| list.extend([",", &value])).or_insert(value);
+        }
+        Self(fields)
+    }
+
+    pub(super) fn set(mut self, name: &str, value: &str) -> Self {
+        self.0.insert(name.to_owned(), value.to_owned());
+        self
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        !self.get(name).is_empty()
+    }
+
+    /// Returns the words of a field, which commas or spaces separate.
+    pub(super) fn list<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.get(name).split(',').flat_map(str::split_whitespace)
     }
 
     /// Returns a field without surrounding spaces; empty if it is absent.

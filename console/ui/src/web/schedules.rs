@@ -6,7 +6,7 @@ use maud::html;
 use super::layout::Page;
 use super::overview::cards;
 use super::query::{Query, link};
-use super::widgets::{badge, heading, paged, table};
+use super::widgets::{action, badge, heading, paged, table};
 use crate::ScheduleView;
 use crate::monitor::State;
 
@@ -20,6 +20,10 @@ pub(super) fn list(state: &State, query: &Query) -> Page {
             td.name { a href=(link("events", &[("q", &schedule.name)])) { (schedule.name) } }
             td { (badge(schedule.state(now))) }
             @for cell in schedule.cells(now) { td { (cell) } }
+            td.number {
+                (action("Edit", "edit-schedule", &schedule.name)) " "
+                (action("Delete", "delete-schedule", &schedule.name))
+            }
         }
     };
     let mut failures = Vec::new();
@@ -33,11 +37,9 @@ pub(super) fn list(state: &State, query: &Query) -> Page {
             });
         }
     }
-    let findings = state
-        .findings
-        .iter()
-        .filter(|finding| shown.iter().any(|it| finding.object() == ("schedule", &*it.name)));
-    let titles = [&["Schedule", "State"][..], &ScheduleView::COLUMNS].concat();
+    let findings =
+        state.findings.iter().filter(|finding| shown.iter().any(|it| finding.concerns("schedule", &it.name)));
+    let titles = [&["Schedule", "State"][..], &ScheduleView::COLUMNS, &[""]].concat();
     let none = match index.all().next() {
         _ if !index.is_loaded => "The schedules are not known.",
         None => "There are no schedules. A Schedule object snapshots, backs up or trims at regular times.",
@@ -45,6 +47,11 @@ pub(super) fn list(state: &State, query: &Query) -> Page {
     };
     let body = html! {
         (heading("Schedules", found.len(), query, "Search schedules", &[]))
+        div.actions {
+            @for task in ["Snapshot", "Backup", "Trim"] {
+                (action(&format!("Schedule {}s", task.to_lowercase()), "create-schedule", task))
+            }
+        }
         @if let Some(error) = &index.error {
             p.banner.warn { "This list needs the Schedule CRD, and the right to list and watch it: " (error) }
         }

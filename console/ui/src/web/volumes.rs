@@ -3,18 +3,20 @@
 use std::collections::BTreeMap;
 
 use basalt_model::{AnaState, ReplicaView, RunningTime, Timestamp, Volume, VolumeState};
+use basalt_problems::{Object, checksum_state};
 use maud::{Markup, html};
 
 use super::activities::of_volume;
 use super::chart::charts;
 use super::layout::Page;
-use super::lists::{events_of, snapshot_table};
+use super::lists::{Row, events_of, obstacle, snapshot_table, snapshots_of};
 use super::overview::cards_of;
 use super::query::{Query, link};
 use super::widgets::{
     PAGE_ROWS, action, badge, bar, choices, damage_badge, facts, heading, node_link, paged, rate_cells,
-    table, table_under, volume_address,
+    selection, table, table_under, tick, volume_address,
 };
+use crate::activity::Topic;
 use crate::kubernetes::Pod;
 use crate::monitor::State;
 use crate::orphans::Orphans;
@@ -23,6 +25,14 @@ use crate::words::{UNKNOWN, Unit, ago, counted, limit_words, now_ms, size};
 
 /// Pods that the page of a volume names; it counts the others.
 const PODS_MAX: usize = 8;
+/// Labels and actions for selected volumes.
+const OF_SELECTION: [(&str, &str); 5] = [
+    ("Snapshot", "snapshot"),
+    ("Back up", "backup"),
+    ("Replicas", "replicas"),
+    ("Scrub", "scrub"),
+    ("Delete", "delete"),
+];
 
 pub(super) fn list(state: &State, query: &Query) -> Page {
     let (matches, node, phase) = (query.search(), query.get("node"), query.get("phase"));
@@ -34,19 +44,27 @@ pub(super) fn list(state: &State, query: &Query) -> Page {
         matches(&texts) && (node.is_empty() || volume.placements().any(|at| at.node.as_str() == node))
     };
     let mut found: Vec<_> = state.records.volumes.items.iter().filter(is_found).collect();
-    let mut phases = BTreeMap::<_, usize>::new();
+    let mut pending = state.pending("volume");
+    pending.retain(|it| {
+        node.is_empty() && matches(&[&it.name, &it.phase, super::activities::title(state, &it.name)])
+    });
+    let mut phases = BTreeMap::<&str, usize>::new();
+    pending.iter().copied().for_each(|it| *phases.entry(&it.phase).or_default() += 1);
     found.iter().for_each(|volume| *phases.entry(state.phase(volume)).or_default() += 1);
     let phases = phases.into_iter().map(|(phase, count)| (phase, format!("{phase} {count}")));
     let phases: Vec<_> = [("", "All".to_owned())].into_iter().chain(phases).collect();
     found.retain(|volume| phase.is_empty() || state.phase(volume) == phase);
     sort(state, &mut found, query.get("sort"));
+    pending.retain(|it| phase.is_empty() || it.phase == phase);
+    let found = Row::all(pending, found);
     let (shown, pager) = paged(&found, query);
     let sortable = |title: &str, key: &str, is_number: bool| {
         let order = (query.get("sort") == key).then_some(if is_number { "descending" } else { "ascending" });
         html! { th.number[is_number] aria-sort=[order] { a href=(query.with("sort", key)) { (title) } } }
     };
     let header = html! {
-        (sortable("Claim or volume", "", false)) (sortable("State", "state", false)) th { "In sync" } th { "Pod" }
+        (sortable("Claim or volume", "", false)) (sortable("State", "state", false)) th { "In sync" }
+        @if state.has_kubernetes { th { "Pod" } }
         th { "Target" } (sortable("Size", "size", true)) (sortable("Used", "used", true))
         (sortable("With snapshots", "space", true))
         (sortable("IOPS", "iops", true)) (sortable("Bandwidth", "bandwidth", true))
@@ -54,13 +72,26 @@ pub(super) fn list(state: &State, query: &Query) -> Page {
     };
     let title = if node.is_empty() { "Volumes".to_owned() } else { format!("Volumes on {node}") };
     let none = match state.records.volumes.items.is_empty() {
-        true => "There are no volumes yet. A PersistentVolumeClaim or a Volume object creates one.",
+        true => "There are no volumes yet.",
         false => "No volume matches.",
     };
+    let rows = shown.iter().map(|it| match it {
+        Row::Pending(object) => pending_row(state, object),
+        Row::Recorded(volume) => row(state, volume),
+    });
+    let mut together = OF_SELECTION.to_vec();
+    together.retain(|(_, action)| state.has_kubernetes || *action != "backup");
     let body = html! {
         (heading(&title, found.len(), query, "Search claims, volumes and pods", &["node", "phase", "sort"]))
-        (choices(query, "phase", &phases))
-        (table_under(&header, shown.iter().map(|volume| row(state, volume)), none))
+        div.heading {
+            (choices(query, "phase", &phases))
+            div.actions {
+                @if state.has_kubernetes { (action("Create a claim", "create-claim", "")) }
+                (action("Create a volume", "create", ""))
+            }
+        }
+        (table_under(&header, rows, none))
+        (selection(&together))
         (pager)
         @if phase.is_empty() { (orphans(state, query)) }
     };
@@ -72,8 +103,9 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
     let by_id = query.get("id").parse().ok().and_then(|id| records.volumes.get(id));
     let Some(volume) = by_id.or_else(|| records.volume_named(name)) else { return absent(state, name) };
     let (name, title) = (volume.name.as_str(), state.title(volume));
-    let mut snapshots: Vec<_> = records.snapshots.items.iter().filter(|it| it.source == volume.id).collect();
-    snapshots.sort_by_key(|snapshot| std::cmp::Reverse((snapshot.created_at, snapshot.id)));
+    let mut pending = state.pending("snapshot");
+    pending.retain(|it| it.volume == name);
+    let snapshots = Row::all(pending, snapshots_of(state, volume));
     let claims = state.claims(volume).map(|binding| ("PersistentVolumeClaim", &*binding.claim));
     let replicas = volume.replica_views().map(|replica| replica_row(&replica));
     let body = html! {
@@ -82,7 +114,7 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
                 h1 { (title) " " (badge(state.phase(volume))) }
                 p.quiet { "Volume " (name) " · created " (ago(volume.created_at.0)) }
             }
-            (actions(volume))
+            (actions(state, volume, !snapshots.is_empty()))
         }
         (cards_of(state, "volume", name))
         (summary(state, volume))
@@ -100,10 +132,10 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
                     a href=(link("snapshots", &[("q", name)])) { "Show all " (snapshots.len()) }
                 }
             }
-            (snapshot_table(state, &snapshots[..snapshots.len().min(PAGE_ROWS)], false))
+            (snapshot_table(state, &snapshots[..snapshots.len().min(PAGE_ROWS)], None))
         }
         (of_volume(state, name))
-        section { h2 { "Events" } (events_of(state, &claims.chain([("Volume", name)]).collect::<Vec<_>>())) }
+        (events_of(state, &claims.chain([("Volume", name)]).collect::<Vec<_>>()))
     };
     Page::new("Volumes", title, body)
 }
@@ -140,14 +172,21 @@ fn orphans(state: &State, query: &Query) -> Markup {
 /// Returns the page of a name that the control plane lacks. Its object may have been refused.
 fn absent(state: &State, name: &str) -> Page {
     let lists = of_volume(state, name);
-    if lists.0.is_empty() && !state.findings.iter().any(|finding| finding.object() == ("volume", name)) {
+    let restore =
+        state.objects.activities_of(Topic::Restore).get(Topic::Restore.noun()).find(|it| it.name == name);
+    let pending = state.pending("volume").into_iter().find(|it| it.name == name);
+    let phase = restore.map(|it| &*it.state).or(pending.map(|it| &*it.phase));
+    if phase.is_none() && lists.0.is_empty() && obstacle(state, "volume", name).is_empty() {
         return Page::missing("The control plane has no such volume. A deleted one may be in the trash.");
     }
     let body = html! {
-        h1 { (name) " " (badge("Pending")) }
+        div.heading {
+            h1 { (name) " " (badge(phase.unwrap_or("Absent"))) }
+            @if pending.is_some() && restore.is_none() { (action("Delete", "delete-pending", name)) }
+        }
         (cards_of(state, "volume", name))
         (lists)
-        section { h2 { "Events" } (events_of(state, &[("Volume", name)])) }
+        (events_of(state, &[("Volume", name)]))
     };
     Page::new("Volumes", name, body)
 }
@@ -189,10 +228,22 @@ fn sort(state: &State, volumes: &mut Vec<&Volume>, key: &str) {
     *volumes = keyed.into_iter().map(|(.., volume)| volume).collect();
 }
 
+fn pending_row(state: &State, object: &Object) -> Markup {
+    let title = super::activities::title(state, &object.name);
+    html! {
+        td.name { a href=(link("volume", &[("name", &object.name)])) { (title) } small { (object.size) } }
+        td { (badge(&object.phase)) }
+        td.prose.quiet colspan="9" { (obstacle(state, "volume", &object.name)) }
+    }
+}
+
 fn row(state: &State, volume: &Volume) -> Markup {
     let (title, pod_count) = (state.title(volume), pods(state, volume).count());
     html! {
         td.name {
+            @if !matches!(volume.state, VolumeState::Deleting | VolumeState::Released) {
+                (tick(&volume.id.to_string(), title))
+            }
             a href=(volume_address(volume)) { (title) }
             @if title != volume.name.as_str() { small { (volume.name) } }
         }
@@ -209,9 +260,12 @@ fn row(state: &State, volume: &Volume) -> Markup {
                 }
             }
         }
-        td.name {
-            @if let Some(pod) = pods(state, volume).next() { (pod.name) } @else { span.quiet { (UNKNOWN) } }
-            @if pod_count > 1 { small { "and " (pod_count - 1) " more" } }
+        @if state.has_kubernetes {
+            td.name {
+                @if let Some(pod) = pods(state, volume).next() { (pod.name) }
+                @else { span.quiet { (UNKNOWN) } }
+                @if pod_count > 1 { small { "and " (pod_count - 1) " more" } }
+            }
         }
         td { (node_link(volume.placement.node.as_str())) }
         td.number { (size(volume.size)) }
@@ -233,7 +287,7 @@ fn progress(percent: u8) -> Markup {
     html! { (bar(f64::from(percent.min(100)) / 100.0, "busy")) (percent) "%" }
 }
 
-fn actions(volume: &Volume) -> Markup {
+fn actions(state: &State, volume: &Volume, has_snapshots: bool) -> Markup {
     let id = volume.id.to_string();
     html! {
         div.actions {
@@ -242,7 +296,15 @@ fn actions(volume: &Volume) -> Markup {
                 VolumeState::Released => { (action("Bring back", "restore", &id)) },
                 _ => {
                     (action("Snapshot", "snapshot", &id))
+                    (action("Clone", "clone", &id))
+                    @if state.has_kubernetes { (action("Back up", "backup", &id)) }
+                    @if volume.kept().is_some() {
+                        (action("Undo the revert", "undo", &id))
+                        (action("Discard the kept content", "discard", &id))
+                    } @else if has_snapshots { (action("Revert", "revert", &id)) }
                     (action("Grow", "grow", &id))
+                    (action("Limits", "limits", &id))
+                    @if state.claims(volume).next().is_none() { (action("Hosts", "hosts", &id)) }
                     (action("Replicas", "replicas", &id))
                     @if volume.is_replicated() { (action("Move", "move", &id)) }
                     @if volume.integrity.is_some() { (action("Scrub", "scrub", &id)) }
@@ -269,7 +331,9 @@ fn summary(state: &State, volume: &Volume) -> Markup {
     };
     let hosts = html! {
         @if spec.allowed_hosts.any() { "any host" } @else { (counted(volume.named_hosts(), "named host")) }
-        small { (counted(volume.attachments.attached.len(), "attached node")) @if spec.read_only { ", read-only" } }
+        small {
+            (counted(volume.attachments.attached.len(), "attached node")) @if spec.read_only { ", read-only" }
+        }
     };
     let kind = if spec.thin { "thin" } else { "thick" };
     let reserved = state.space.get(&volume.id).map(|space| space.reserved).filter(|bytes| !bytes.is_zero());
@@ -277,9 +341,8 @@ fn summary(state: &State, volume: &Volume) -> Markup {
         (with_snapshots(state, volume))
         @if let Some(reserved) = reserved { small { (size(reserved)) " more reserved" } }
     };
-    facts(&[
-        ("Claim", claims),
-        ("Pods", pods),
+    let mut all = if state.has_kubernetes { vec![("Claim", claims), ("Pods", pods)] } else { Vec::new() };
+    all.extend([
         (
             "Size",
             html! { (size(volume.size)) small { (kind) @if spec.encrypted { ", encrypted" } ", " (used(volume)) " used" } },
@@ -290,7 +353,8 @@ fn summary(state: &State, volume: &Volume) -> Markup {
             html! { (volume.in_sync_count()) " of " (spec.replicas) small { "epoch " (volume.epoch) } },
         ),
         ("Access", hosts),
-    ])
+    ]);
+    facts(&all)
 }
 
 fn limits(state: &State, volume: &Volume) -> Markup {
@@ -309,15 +373,17 @@ fn limits(state: &State, volume: &Volume) -> Markup {
 fn integrity(volume: &Volume) -> Markup {
     let Some(integrity) = &volume.integrity else {
         return html! {
-            div.card { p.empty { "The data has no checksums. " code { "spec.checksums: true" } " adds them." } }
+            div.card {
+                p.empty { "The data has no checksums. " code { "spec.checksums: true" } " adds them." }
+            }
         };
     };
     let state = html! {
-        (badge(integrity.state.as_str()))
+        (badge(checksum_state(integrity)))
         @if integrity.unverified > 0 { small { "unverified blocks: " (integrity.unverified) } }
     };
     let last = html! {
-        (integrity.scrubbed_at.map_or("never".to_owned(), |at| ago(at.0)))
+        (integrity.scrubbed_at.map_or("none yet".to_owned(), |at| ago(at.0)))
         @if integrity.is_overdue(Timestamp(now_ms())) { " " (badge("Overdue")) }
     };
     let schedule = match volume.spec.scrub_interval_seconds() {
@@ -332,7 +398,7 @@ fn integrity(volume: &Volume) -> Markup {
     };
     facts(&[
         ("Checksums", state),
-        ("Last verified", last),
+        ("Last scrub", last),
         ("Scrub", scrub),
         (
             "Corrupt blocks",
@@ -344,7 +410,9 @@ fn integrity(volume: &Volume) -> Markup {
 
 fn replica_row(replica: &ReplicaView<'_>) -> Markup {
     html! {
-        td { (node_link(replica.placement.node.as_str())) @if replica.is_target { " " span.tag { "target" } } }
+        td {
+            (node_link(replica.placement.node.as_str())) @if replica.is_target { " " span.tag { "target" } }
+        }
         td { (replica.placement.pool) }
         td.prose {
             div.meter {
@@ -361,7 +429,9 @@ fn paths(volume: &Volume) -> Markup {
         [("NVMe/TCP", &seen.paths), ("NVMe/RDMA", &seen.rdma_paths), ("iSCSI", &seen.portals)]
     });
     let row = |node: &str, transport: &str, address: &str, state: &str| {
-        html! { td { (node_link(node)) } td { (transport) } td.prose { code { (address) } } td { (badge(state)) } }
+        html! {
+            td { (node_link(node)) } td { (transport) } td.prose { code { (address) } } td { (badge(state)) }
+        }
     };
     let mut rows = Vec::new();
     for (transport, path) in lists.flat_map(|(name, paths)| paths.iter().map(move |path| (name, path))) {

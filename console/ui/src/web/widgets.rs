@@ -14,7 +14,7 @@ pub(super) const PAGE_ROWS: usize = 50;
 /// Returns a state as a word with a colour.
 pub(super) fn badge(word: &str) -> Markup {
     let tone = match word {
-        "Online" | "Ready" | "Optimized" | "Leader" | "Voter" | "Verified" => "good",
+        "Online" | "Ready" | "Optimized" | "Leader" | "Voter" | "Complete" => "good",
         "Degraded" | "Rebuilding" | "OutOfSync" | "Suspected" | "ReadOnly" | "Warning" | "Unknown" => "warn",
         "Unavailable" | "Faulted" | "Offline" | "Silent" | "Lost" | "Damaged" | "Conflicting" => "bad",
         "Failed" | "Repairing" | "Overdue" | "NotReady" | "Late" | "Failing" => "warn",
@@ -162,6 +162,30 @@ pub(super) fn node_badges(state: &State, node: &Node) -> Markup {
 
 /// Returns a button that leads to the form of an action on the object with this id or name.
 pub(super) fn action(label: &str, kind: &str, object: &str) -> Markup {
-    let destroys = kind.starts_with("delete") || kind == "purge";
-    html! { a.button.danger[destroys] href=(link("action", &[("do", kind), ("on", object)])) { (label) } }
+    html! {
+        a.button.danger[destroys(kind)] href=(link("action", &[("do", kind), ("on", object)])) { (label) }
+    }
+}
+
+/// Returns the box that puts a row into the selection.
+pub(super) fn tick(id: &str, name: &str) -> Markup {
+    html! {
+        input.pick type="checkbox" form="selection" name="on" value=(id) aria-label={ "Select " (name) };
+    }
+}
+
+/// Returns the buttons that lead to the forms for the selected rows, from labels and actions.
+pub(super) fn selection(actions: &[(&str, &str)]) -> Markup {
+    html! {
+        form #selection .card.actions action="action" {
+            label.tick { input #all type="checkbox"; "All on this page" }
+            @for (label, kind) in actions {
+                button.button.danger[destroys(kind)] name="do" value=(kind) { (label) }
+            }
+        }
+    }
+}
+
+fn destroys(action: &str) -> bool {
+    action.starts_with("delete") || ["purge", "discard"].contains(&action)
 }

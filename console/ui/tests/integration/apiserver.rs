@@ -56,6 +56,7 @@ fn actions_change_the_right_object_with_the_users_rights() {
     cluster.a_reader_changes_nothing();
     cluster.grows_and_replicates();
     cluster.takes_and_deletes_snapshots();
+    cluster.shown_commands_do_what_the_forms_do();
     cluster.brings_back();
     cluster.deletes();
     cluster.shows_backups();
@@ -88,6 +89,7 @@ impl Cluster {
         eventually("the page shows the objects", LIMIT, || {
             self.site.get("volumes?q=postgres").has(200, &["default/db", "pvc-1"]);
             self.site.get("volume?name=pvc-1").has(200, &["postgres", "&lt;b&gt;bold&lt;/b&gt;"]);
+            self.site.get("volumes?q=huge").has(200, &["volume?name=huge", "Pending", "too large"]);
             self.site.get("events?q=default/db").has(200, &["NoRoom"]);
             self.site.get("").has(200, &["1 problem", "too large", "Add a disk, free space"]);
         });
@@ -205,6 +207,49 @@ impl Cluster {
         );
     }
 
+    /// Makes one change of each kind by its form, and one by the command that the form shows.
+    fn shown_commands_do_what_the_forms_do(&self) {
+        let shell = |line: String| {
+            let (kubectl, mut shell) = (self.fixture.kubectl(), std::process::Command::new("sh"));
+            shell.args(["-ec", &format!(r#"kubectl() {{ "$0" "$@"; }}; {line}"#)]).arg(kubectl.get_program());
+            assert!(shell.env("KUBECONFIG", self.fixture.kubeconfig()).status().unwrap().success(), "{line}");
+        };
+        self.done("clone", self.claimed, "name=twin", "default/twin is created");
+        shell(self.site.preview("clone", self.claimed, "name=other"));
+        let twin = self.get("pvc twin")["spec"].take();
+        assert!(twin == self.get("pvc other")["spec"] && twin["dataSource"]["name"] == "db", "{twin}");
+        let claim = "name=new&namespace=default&size=1Gi&mode=block";
+        self.site.act("create-claim", "", &format!("{claim}&class=basal")).has(422, &["Classes: basalt."]);
+        self.done("create-claim", "", claim, "default/new is created");
+
+        self.done("limits", self.plain, "iops=5000&burst=10s", "are set");
+        shell(self.site.preview("limits", self.plain, "bandwidth=100Mi"));
+        self.done(
+            "hosts",
+            self.plain,
+            "hosts=nqn.2014-08.org.example:a,nqn.2014-08.org.example:b",
+            "changed",
+        );
+        shell(self.site.preview("hosts", self.plain, "deny=nqn.2014-08.org.example:a"));
+        let spec = self.get("bv plain")["spec"].take();
+        assert_eq!(spec["limits"], json!({"bandwidth": "100Mi"}));
+        assert_eq!(spec["allowedHosts"], json!(["nqn.2014-08.org.example:b"]));
+
+        self.done("create-schedule", "", "name=day&task=Snapshot&cron=@daily&count=7&labels=a=1", "created");
+        let edit = "cron=0+*+*+*+*&count=3&labels=b=2";
+        eventually("keeping less needs the name", LIMIT, || {
+            self.site.act("edit-schedule", "day", edit).has(422, &["type day to confirm"]);
+        });
+        self.done("edit-schedule", "day", &format!("{edit}&confirm=day"), "is changed");
+        assert_eq!(self.get("bsched day")["spec"]["selector"]["matchLabels"], json!({"b": "2"}));
+        shell(self.site.preview("delete-schedule", "day", ""));
+
+        self.site.act("delete-pending", "plain", "confirm=plain").has(422, &["has data"]);
+        // A selection stops at its first failure, and says what is left.
+        self.done("snapshot", self.plain, "name=plain-x", "is created");
+        self.done("snapshot", format!("{},{}", self.claimed, self.plain), "name=x", "Left to do");
+    }
+
     fn brings_back(&self) {
         let item = trashed(7, "old");
         self.site.monitor.set_trash(vec![item.clone()], RunningTime(0));
@@ -235,7 +280,7 @@ impl Cluster {
 
     /// Carries an action out, and checks the notice on the next page.
     #[track_caller]
-    fn done(&self, action: &str, on: VolumeId, form: &str, notice: &str) {
+    fn done(&self, action: &str, on: impl std::fmt::Display, form: &str, notice: &str) {
         self.site.get(&format!("action?do={action}&on={on}")).has(200, &["<form"]);
         self.site.get(self.site.act(action, on, form).has(303, &[]).header("location")).has(200, &[notice]);
     }

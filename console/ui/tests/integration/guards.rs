@@ -15,9 +15,15 @@ fn nothing_is_served_without_the_token() {
     assert!(site.address.ip().is_loopback());
     let token = &site.token;
     let other = Token::random();
-    for path in
-        ["", "volumes", "style.css", &token[1..], &format!("{token}0/"), &format!("{}/", other.as_str())]
-    {
+    for path in [
+        "",
+        "volumes",
+        "style.css",
+        "basalt-support.tar.gz?done=1",
+        &token[1..],
+        &format!("{token}0/"),
+        &format!("{}/", other.as_str()),
+    ] {
         let answer = site.send("GET", &format!("/{path}"), &[], "");
         assert!(!answer.has(403, &["token"]).body.contains(token), "{path}");
     }
@@ -53,10 +59,27 @@ fn a_form_must_come_from_the_page_itself() {
             site.send(method, &path, &[("Origin", origin)], "").has(403, &["Origin"]);
         }
     }
-    // Only a form that passes reaches the control plane, which is down. A link only shows the form.
-    site.act("drain", "n1", "scope=node").has(422, &["The control plane has not confirmed"]);
-    assert!(!site.get("action?do=drain&on=n1&scope=node").has(200, &["<form"]).body.contains("confirmed"));
+    site.send("POST", &path.replace("action", "command"), &[], "scope=node").has(403, &["Origin"]);
+    // A link and a preview only show the form.
+    site.get("action?do=drain&on=n1&scope=node").has(200, &["<form"]);
+    assert_eq!(site.preview("drain", "n1", "scope=node"), "kubectl basalt drain n1");
+    assert!(site.commands.lock().unwrap().is_empty());
+    site.act("drain", "n1", "scope=node").has(303, &[]);
+    assert_eq!(*site.commands.lock().unwrap(), [["drain", "n1"]]);
     site.act("drain", "n1", &"a".repeat(9000)).has(400, &["too long"]);
+}
+
+#[test]
+fn typed_text_stays_one_argument() {
+    let site = Site::start(None);
+    site.load([]);
+    let form = "scope=pool/refused'+--cancel+$(id)";
+    assert_eq!(
+        site.preview("drain", "n1", form),
+        r"kubectl basalt drain n1 '--pool=refused'\'' --cancel $(id)'"
+    );
+    site.act("drain", "n1", form).has(422, &["&lt;no&gt;", "<form"]);
+    assert_eq!(*site.commands.lock().unwrap(), [["drain", "n1", "--pool=refused' --cancel $(id)"]]);
 }
 
 #[test]

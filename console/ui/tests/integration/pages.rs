@@ -183,6 +183,12 @@ fn wrong_input_changes_nothing_and_says_why() {
         ("grow", id, "size=1Gi", "claims are not known"),
         ("replicas", id, "replicas=4", "Choose one"),
         ("snapshot", id, "name=../a", "cannot be a name"),
+        ("create", id, "name=a&size=10&replicas=1", "with a unit"),
+        ("create", id, "name=--all&size=1Gi&replicas=1", "cannot be a name"),
+        ("limits", id, "bandwidth=100MB/s", "write 100M"),
+        ("create-schedule", id, "name=a&task=Trim&cron=@daily&labels=a!=b", "is not a label"),
+        ("hosts", id, "deny=*", "type data to confirm"),
+        ("discard", id, "", "type data to confirm"),
         ("delete", id, "", "type data to confirm"),
         ("delete", id, "confirm=dat", "type data to confirm"),
         ("purge", item.id, "confirm=data", "type old to confirm"),
@@ -228,7 +234,7 @@ fn a_volume_with_checksums_shows_its_scrub_and_offers_one() {
     assert!(!site.get("volume?name=a").has(200, &["no checksums"]).body.contains("do=scrub"));
     site.get("volume?name=b").has(200, &["do=scrub", "40%", "every 7d", "Overdue", "7 found", "5 repaired"]);
     site.get(&format!("action?do=scrub&on={id}")).has(200, &["Start the scrub"]);
-    site.act("scrub", id, "").has(422, &["The control plane has not confirmed"]);
+    site.act("scrub", id, "").has(422, &["The control plane does not answer"]);
 }
 
 #[test]
@@ -252,4 +258,32 @@ fn a_volume_shows_its_limits_if_it_has_any() {
     let page = site.get("volume?name=b");
     page.has(200, &["I/O limits", ">1250<", "Write bandwidth", "20 MiB/s", "1m 30s"]);
     assert!(!page.body.contains("not throttled"), "only the metrics can tell");
+}
+
+#[test]
+fn a_selection_is_checked_whole_before_anything_changes() {
+    let (site, items) = (Site::start(None), [trashed(7, "old"), trashed(8, "older")]);
+    site.load([]);
+    site.monitor.set_trash(items.to_vec(), RunningTime(0));
+    let [one, other] = items.map(|item| item.id.to_string());
+    let both = format!("{one}&on={other}&on={one}");
+    site.act("purge", &both, "confirm=old").has(422, &["type 2 entries", ">older<"]);
+    site.act("purge", format!("{both},{}", VolumeId::from_random(9)), "confirm=3+entries").has(404, &[]);
+    site.act("purge", "", "").has(404, &["Select between"]);
+    assert!(site.commands.lock().unwrap().is_empty());
+    let next = site.act("purge", &both, "confirm=2+entries");
+    site.get(next.header("location")).has(200, &[&format!("kubectl basalt trash purge {other}")]);
+    assert_eq!(*site.commands.lock().unwrap(), [["trash", "purge", &one], ["trash", "purge", &other]]);
+}
+
+#[test]
+fn the_data_of_a_standby_has_no_actions() {
+    let site = Site::start(None);
+    site.load([]);
+    let data = Snapshot { import: Some(Default::default()), ..snapshot(5, volume(5, "db")) };
+    site.monitor.apply(Event::Snapshot(Box::new(data.clone())));
+    let page = site.get("snapshots");
+    page.has(200, &["data of a standby"]);
+    assert!(!page.body.contains("deleted") && !page.body.contains(&data.id.to_string()), "{}", page.body);
+    site.act("delete-snapshot", data.id, "confirm=s5").has(404, &["data of a standby"]);
 }

@@ -1,12 +1,13 @@
 //! Server on records that a test makes up, and an HTTP client for it.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use basalt_client::{Client, ClientConfig, ClusterStatus, Event};
 use basalt_identity::{Identity, Role, Security};
 use basalt_model::{FeatureLevel, Node, Revision, Volume, VolumeId, VolumeState};
-use basalt_ui::web::{Clients, Server, Token};
+use basalt_ui::web::{Clients, CommandError, Output, Plugin, Server, Token};
 use basalt_ui::{Diagnosis, Monitor, Summary};
 use serde_json::Value;
 use tokio::net::TcpSocket;
@@ -21,6 +22,8 @@ pub(crate) struct Site {
     pub(crate) monitor: Monitor,
     pub(crate) address: SocketAddr,
     pub(crate) token: String,
+    /// Command lines that reached the plugin, which refuses those with the word `refused`.
+    pub(crate) commands: Arc<Mutex<Vec<Vec<String>>>>,
     /// Port that refuses connections, in place of a server that is down.
     _refusing: TcpSocket,
     _runtime: Runtime,
@@ -49,20 +52,34 @@ impl Site {
         let follows = config.is_some();
         let config = config.unwrap_or_else(|| kube::Config::new(format!("http://{down}").parse().unwrap()));
         let kubernetes = kube::Client::try_from(config).unwrap();
-        let monitor = Monitor::new(Diagnosis { problems, node_phase: |_| "Online", volume_phase });
+        let monitor = Monitor::new(Diagnosis { node_phase: |_| "Online", volume_phase });
         if follows {
             let (monitor, client) = (monitor.clone(), kubernetes.clone());
             runtime.spawn(async move {
                 tokio::join!(monitor.follow_claims(&client), monitor.follow_objects(&client))
             });
         }
-        let (token, clients) =
-            (Token::random(), Clients { kubernetes, control_plane: Client::new(control).unwrap() });
+        let commands = Arc::<Mutex<Vec<_>>>::default();
+        let recorded = Arc::clone(&commands);
+        let plugin: Plugin = Arc::new(move |words: Vec<String>| {
+            let error = words.concat().contains("refused").then(|| CommandError("<no>".to_owned()));
+            recorded.lock().unwrap().push(words);
+            Box::pin(std::future::ready(Output { error, ..Output::default() }))
+        });
+        let (token, control_plane) = (Token::random(), Client::new(control).unwrap());
+        let clients = Clients { kubernetes: Some(kubernetes), control_plane, plugin };
         let server = runtime.block_on(Server::bind(0, token.clone(), monitor.clone(), clients)).unwrap();
         let address = server.address().unwrap();
         runtime.spawn(server.serve());
         drop(entered);
-        Self { monitor, address, token: token.as_str().to_owned(), _refusing: refusing, _runtime: runtime }
+        Self {
+            monitor,
+            address,
+            token: token.as_str().to_owned(),
+            commands,
+            _refusing: refusing,
+            _runtime: runtime,
+        }
     }
 
     /// Replaces all records by the node and these volumes.
@@ -96,13 +113,20 @@ impl Site {
 
     /// Sends the form of an action, as the page itself does.
     pub(crate) fn act(&self, action: &str, on: impl std::fmt::Display, form: &str) -> Answer {
+        self.post(&format!("action?do={action}&on={on}"), form)
+    }
+
+    /// Returns the commands that a form shows for these values.
+    #[track_caller]
+    pub(crate) fn preview(&self, action: &str, on: impl std::fmt::Display, form: &str) -> String {
+        let page = self.post(&format!("command?do={action}&on={on}"), form).body;
+        let (_, rest) = page.split_once(r#"<pre class="command">"#).expect(&page);
+        rest.split_once("</pre>").unwrap().0.replace("&quot;", "\"")
+    }
+
+    fn post(&self, page: &str, form: &str) -> Answer {
         let origin = format!("http://{}", self.address);
-        self.send(
-            "POST",
-            &format!("/{}/action?do={action}&on={on}", self.token),
-            &[("Origin", &origin)],
-            form,
-        )
+        self.send("POST", &format!("/{}/{page}", self.token), &[("Origin", &origin)], form)
     }
 
     pub(crate) fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
@@ -141,21 +165,6 @@ pub(crate) fn volume(number: u128, name: &str) -> Volume {
 /// Returns the JSON of [`STATE`], which follows its version.
 fn stored_state() -> Value {
     serde_json::from_slice(&STATE[STATE.iter().position(|byte| *byte == b'{').unwrap()..]).unwrap()
-}
-
-fn problems(
-    _: &[basalt_client::MemberInfo],
-    _: &[Node],
-    volumes: &[Volume],
-    _: &[basalt_model::Snapshot],
-) -> Vec<String> {
-    let line = |volume: &Volume| match &volume.state {
-        VolumeState::Degraded { reason, message } | VolumeState::Unavailable { reason, message } => {
-            Some(format!("volume {}: {}: {reason}: {message}", volume.name, volume_phase(&volume.state)))
-        }
-        _ => None,
-    };
-    volumes.iter().filter_map(line).collect()
 }
 
 fn volume_phase(state: &VolumeState) -> &'static str {

@@ -16,6 +16,7 @@ mod live_migration;
 mod node;
 #[path = "../guest/other_host.rs"]
 mod other_host;
+mod problems;
 mod reservations;
 mod schedules;
 mod screens;
@@ -45,11 +46,16 @@ const TESTS: &[Test] = &[
         wrong_input_is_refused_with_the_field_and_the_remedy,
     ),
     ("what_cannot_be_placed_says_so_and_can_be_deleted", what_cannot_be_placed_says_so_and_can_be_deleted),
+    ("problems_of_mistyped_names", problems::of_mistyped_names),
+    ("nightly_problems_of_silent_processes", problems::of_silent_processes),
+    ("nightly_problems_snapshots_keep_their_owners", problems::snapshots_keep_their_owners),
     ("a_volume_is_created_used_and_deleted", a_volume_is_created_used_and_deleted),
     ("perf_says_that_it_measures_a_development_build", perf_says_that_it_measures_a_development_build),
     ("the_web_pages_actions_take_effect", screens::the_pages_actions_take_effect),
     ("top_shows_live_rates_in_tmux", screens::top_shows_live_rates),
     ("nightly_the_web_page_works_by_keyboard_in_chromium", screens::the_page_works_by_keyboard),
+    ("nightly_the_web_page_acts_on_a_phone_in_chromium", screens::every_action_works_on_a_phone),
+    ("the_web_page_and_top_need_no_kubernetes", |_| screens::the_page_and_top_need_no_kubernetes()),
     ("deleted_definitions_take_no_data", definitions::deleted_definitions_take_no_data),
     ("every_query_of_dashboards_and_rules_is_answered", every_query_of_dashboards_and_rules_is_answered),
     (

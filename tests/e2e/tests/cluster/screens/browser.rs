@@ -27,13 +27,13 @@ const FLAGS: [&str; 8] = [
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
 /// Chromium with one tab.
-struct Browser {
+pub(super) struct Browser {
     process: Running,
     messages: Receiver<Value>,
     session: Value,
     calls: u64,
     /// Exceptions, dialogs and errors of the console, which include violations of the security policy.
-    errors: Vec<Value>,
+    pub(super) errors: Vec<Value>,
     _profile: tempfile::TempDir,
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn the_page_works_by_keyboard(cluster: &Cluster) {
 }
 
 impl Browser {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         let profile = tempfile::tempdir().unwrap();
         // Chromium reads commands from descriptor 3 and answers on 4. A NUL ends each message.
         let mut command = Command::new("sh");
@@ -113,7 +113,7 @@ impl Browser {
     }
 
     /// Returns the result of a command; null if it failed, as it does while the page changes.
-    fn call(&mut self, method: &str, parameters: Value) -> Value {
+    pub(super) fn call(&mut self, method: &str, parameters: Value) -> Value {
         self.calls += 1;
         let mut command = json!({"id": self.calls, "method": method, "params": parameters});
         if !self.session.is_null() {
@@ -136,12 +136,12 @@ impl Browser {
         }
     }
 
-    fn evaluate(&mut self, expression: &str) -> Value {
+    pub(super) fn evaluate(&mut self, expression: &str) -> Value {
         self.call("Runtime.evaluate", json!({"expression": expression, "returnByValue": true}))["result"]["value"].take()
     }
 
     #[track_caller]
-    fn until(&mut self, condition: &str) {
+    pub(super) fn until(&mut self, condition: &str) {
         until(condition, ONLINE_DEADLINE, || {
             let holds = self.evaluate(&format!("document.readyState == 'complete' && {condition}")) == true;
             if holds { Ok(()) } else { Err(self.evaluate("document.body.innerText")) }
@@ -150,7 +150,7 @@ impl Browser {
     }
 
     #[track_caller]
-    fn shows(&mut self, selector: &str, text: &str) {
+    pub(super) fn shows(&mut self, selector: &str, text: &str) {
         self.until(&format!("document.querySelector({selector:?}).innerText.includes({text:?})"));
     }
 

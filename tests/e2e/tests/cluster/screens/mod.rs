@@ -1,6 +1,8 @@
 //! The web page that `up` has started, and `top`.
 
 mod browser;
+mod phone;
+mod standalone;
 mod terminal;
 
 use std::process::{Child, Command, Stdio};
@@ -12,6 +14,8 @@ use basalt_wait::eventually;
 use serde_json::{Value, json};
 
 pub(crate) use browser::the_page_works_by_keyboard;
+pub(crate) use phone::every_action_works_on_a_phone;
+pub(crate) use standalone::the_page_and_top_need_no_kubernetes;
 pub(crate) use terminal::top_shows_live_rates;
 
 use crate::{ONLINE_DEADLINE, delete, online};

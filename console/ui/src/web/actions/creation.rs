@@ -1,0 +1,135 @@
+//! New volumes and claims: empty ones, clones, and those that adopt deleted data.
+
+use basalt_crds::format_bytes;
+use basalt_model::{Bytes, FormerSpec, VolumeState};
+use kube::ResourceExt as _;
+use serde_json::{Value, json};
+
+use super::objects::{Found, check_unreferenced, storage_class};
+use super::{ActionError, Deleted, Input, Request};
+use crate::kubernetes::Kind;
+
+/// Claim that is to be created.
+pub(super) struct Claim {
+    namespace: String,
+    name: String,
+    class: String,
+    spec: Value,
+}
+
+/// Volume or claim that begins with the content of another.
+pub(super) struct Cloned {
+    name: String,
+    size: Bytes,
+    like: FormerSpec,
+    /// True if a volume has the name, which matters to no claim.
+    is_taken: bool,
+}
+
+pub(super) fn volume(input: &Input<'_>) -> Result<Request, ActionError> {
+    let (name, size, replicas) = (input.name("name")?, format_bytes(input.size()?), input.replicas()?);
+    let form = input.form;
+    if !input.state.has_kubernetes {
+        let replicas = replicas.to_string();
+        let mut flags = vec![("size", &*size), ("replicas", &replicas)];
+        flags.extend(form.list("hosts").map(|host| ("allow-host", host)));
+        return Ok(Request::plugin(&["create", "volume", &name, input.switch("--thin")], &flags));
+    }
+    let spec = json!({
+        "size": size, "replicas": replicas, "thin": form.has("thin"),
+        "encrypted": form.has("encrypted").then_some(true),
+        "allowedHosts": Vec::from_iter(form.list("hosts")),
+    });
+    Ok(Request::create(Kind::VOLUME, None, &name, spec))
+}
+
+/// Deletes a Volume object that has no data.
+pub(super) async fn withdraw(kube: &kube::Client, name: &str) -> Result<Request, ActionError> {
+    let found = Found::read(kube, Kind::VOLUME, None, name).await?.ok_or(ActionError::Gone)?;
+    if found.object.data["status"]["volumeId"].is_string() || found.spec()["restore"].is_object() {
+        return Err(ActionError::HasData(name.to_owned()));
+    }
+    check_unreferenced(kube, name).await?;
+    Ok(Request::delete(found, "Volume"))
+}
+
+pub(super) fn adoption(input: &Input<'_>, deleted: &Deleted<'_>) -> Result<Request, ActionError> {
+    let (name, id) = (input.name("name")?, deleted.id.to_string());
+    if !input.state.has_kubernetes {
+        let (noun, volume) = deleted.snapshot_of.map_or(("volume", ""), |of| ("snapshot", of.as_str()));
+        return Ok(Request::plugin(&["create", noun, &name], &[("volume", volume), ("adopt", &id)]));
+    }
+    let (kind, mut spec) = match (deleted.snapshot_of, deleted.former) {
+        (Some(volume), _) => (Kind::SNAPSHOT, json!({"snapshotId": id, "volume": volume})),
+        (None, Some(former)) => (Kind::VOLUME, spec_like(former, deleted.size, "volumeId", &json!(id))),
+        (None, None) => return Err(ActionError::FormerSpecUnknown),
+    };
+    // Data that was retained once stays so.
+    spec["reclaimPolicy"] = json!(if deleted.is_in_trash { "Delete" } else { "Retain" });
+    Ok(Request::create(kind, None, &name, spec))
+}
+
+impl Claim {
+    pub(super) fn of(input: &Input<'_>) -> Result<Self, ActionError> {
+        let (name, namespace) = (input.name("name")?, input.name("namespace")?);
+        let (mode, access) = match input.form.get("mode") {
+            "files" => ("Filesystem", "ReadWriteOnce"),
+            "block" => ("Block", "ReadWriteOnce"),
+            "shared" => ("Block", "ReadWriteMany"),
+            _ => return Err(ActionError::NoChoice),
+        };
+        let spec =
+            json!({"volumeMode": mode, "accessModes": [access], "resources": resources(input.size()?)});
+        Ok(Self { namespace, name, class: input.form.get("class").to_owned(), spec })
+    }
+
+    pub(super) async fn request(mut self, kube: &kube::Client) -> Result<Request, ActionError> {
+        self.spec["storageClassName"] = json!(storage_class(kube, &self.class).await?);
+        Ok(Request::create(Kind::CLAIM, Some(self.namespace), &self.name, self.spec))
+    }
+}
+
+impl Cloned {
+    pub(super) fn of(input: &Input<'_>, size: Bytes, like: FormerSpec) -> Result<Self, ActionError> {
+        let name = input.name("name")?;
+        let is_taken =
+            input.state.records.volume_named(&name).is_some_and(|it| it.state != VolumeState::Released);
+        Ok(Self { name, size, like, is_taken })
+    }
+
+    pub(super) fn as_volume(&self, snapshot: &str, has_kubernetes: bool) -> Result<Request, ActionError> {
+        let Self { name, size, like, is_taken } = self;
+        if *is_taken {
+            return Err(ActionError::NameTaken(name.clone()));
+        } else if has_kubernetes {
+            let spec = spec_like(*like, *size, "source", &json!({"snapshot": snapshot}));
+            return Ok(Request::create(Kind::VOLUME, None, name, spec));
+        }
+        let flags = [("from-snapshot", snapshot), ("replicas", &like.replicas.to_string())];
+        Ok(Request::plugin(&["create", "volume", name, if like.thin { "--thin" } else { "" }], &flags))
+    }
+
+    /// Returns the creation of a claim like `model`, from a claim or VolumeSnapshot in its namespace.
+    pub(super) fn as_claim(&self, model: &Found, source: &Found) -> Request {
+        let group = Some(source.kind.resource().group).filter(|group| !group.is_empty());
+        let source = json!({"apiGroup": group, "kind": source.kind.name, "name": source.object.name_any()});
+        let mut spec = json!({"dataSource": source, "resources": resources(self.size.0)});
+        for field in ["storageClassName", "volumeAttributesClassName", "volumeMode", "accessModes"] {
+            spec[field] = model.spec()[field].clone();
+        }
+        Request::create(Kind::CLAIM, model.object.namespace(), &self.name, spec)
+    }
+}
+
+/// Returns `spec.resources` of a claim.
+pub(super) fn resources(bytes: u64) -> Value {
+    json!({"requests": {"storage": format_bytes(bytes)}})
+}
+
+/// Returns the `spec` of a Volume whose data comes from the `origin` in this field.
+fn spec_like(like: FormerSpec, size: Bytes, field: &str, origin: &Value) -> Value {
+    json!({
+        "size": format_bytes(size.0), "replicas": like.replicas, "thin": like.thin,
+        "encrypted": like.encrypted.then_some(true), field: origin,
+    })
+}

@@ -1,0 +1,94 @@
+//! Reasons why an action is not carried out.
+
+use axum::http::StatusCode;
+use basalt_client::ClientError;
+use basalt_crds::SizeError;
+use basalt_crds::limits::InvalidRate;
+use basalt_model::{Bytes, InvalidName};
+
+use crate::kubernetes::api_words;
+use crate::web::CommandError;
+use crate::web::widgets::PAGE_ROWS;
+use crate::words::size;
+
+#[derive(Debug, thiserror::Error)]
+pub(in crate::web) enum ActionError {
+    #[error("There is no such action.")]
+    NoSuchAction,
+    #[error("The object of this action does not exist any more.")]
+    Gone,
+    #[error("Nothing was changed: type {0} to confirm.")]
+    Unconfirmed(String),
+    #[error("{0:?} cannot be a name: use lower-case letters, digits, dashes and dots.")]
+    NotAName(String),
+    #[error(transparent)]
+    Name(#[from] InvalidName),
+    #[error("The name {0} is taken: choose another one.")]
+    NameTaken(String),
+    #[error(transparent)]
+    Size(#[from] SizeError),
+    #[error("The volume has {} already, and cannot shrink: ask for more.", size(*.0))]
+    NotLarger(Bytes),
+    #[error(transparent)]
+    Rate(#[from] InvalidRate),
+    #[error("Fill in the {0}.")]
+    Empty(&'static str),
+    #[error("{given:?} is not {wanted}.")]
+    Malformed { given: String, wanted: &'static str },
+    #[error("Select between 1 and {PAGE_ROWS} rows first.")]
+    Selection,
+    #[error("Name one of Basalt's StorageClasses: {0}.")]
+    NoClass(String),
+    #[error("The node has the disk {0} already.")]
+    DiskTaken(String),
+    #[error("The volume has data, or fetches it. If you are sure, run `kubectl delete bv {0}`.")]
+    HasData(String),
+    #[error("This snapshot is the {0}. The operator deletes it when it is no longer needed.")]
+    Internal(&'static str),
+    #[error("This needs Kubernetes and the operator.")]
+    NeedsOperator,
+    #[error("The object has just changed: open its page again.")]
+    Changed,
+    #[error("Too many actions are under way: wait until one has ended.")]
+    Busy,
+    #[error("The command has failed: {0}")]
+    Command(#[from] CommandError),
+    #[error("The archive cannot be kept in the temporary folder: {0}")]
+    Archive(#[from] std::io::Error),
+    #[error("Choose one of the options.")]
+    NoChoice,
+    #[error("{volume} is in use by {user}: stop that first.")]
+    InUse { volume: String, user: String },
+    #[error("The volume belongs to the PersistentVolume {0}, so delete its claim, or else that.")]
+    Unclaimed(String),
+    #[error(
+        "The claims are not known, so the right object cannot be chosen: check that you may watch \
+         PersistentVolumes."
+    )]
+    ClaimsUnknown,
+    #[error(
+        "No {0} object stands for this data: `kubectl basalt adopt` gives a re-created object its data back."
+    )]
+    NoObject(&'static str),
+    #[error(
+        "The control plane is too old to say how the volume was made: restore it as docs/guide/deletion.md \
+         describes."
+    )]
+    FormerSpecUnknown,
+    #[error("Kubernetes has not made the change: {}", api_words(.0))]
+    Kubernetes(#[from] kube::Error),
+    #[error("The control plane does not answer, so nothing was changed: {}", basalt_telemetry::sentence(.0))]
+    ControlPlane(#[from] ClientError),
+    #[error("There was no answer in time. The change may have been made: look before you repeat it.")]
+    Timeout,
+}
+
+impl ActionError {
+    pub(in crate::web) fn status(&self) -> StatusCode {
+        match self {
+            Self::Kubernetes(kube::Error::Api(status)) if status.code == 403 => StatusCode::FORBIDDEN,
+            Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
+            _ => StatusCode::UNPROCESSABLE_ENTITY,
+        }
+    }
+}

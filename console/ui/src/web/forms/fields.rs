@@ -1,0 +1,83 @@
+//! Fields of forms.
+
+use basalt_model::Replication;
+use maud::{Markup, html};
+
+use crate::web::query::Query;
+
+/// Builder of fields, which keep the values of a form that was sent.
+pub(super) struct Fields<'a>(pub(super) Option<&'a Query>);
+
+impl Fields<'_> {
+    pub(super) fn text(&self, name: &str, label: &str, default: &str, is_required: bool) -> Markup {
+        html! {
+            label.field {
+                (label)
+                input name=(name) value=(self.0.map_or(default, |form| form.get(name))) required[is_required]
+                    autofocus[is_required] autocomplete="off" autocapitalize="none" spellcheck="false";
+            }
+        }
+    }
+
+    /// Returns radio buttons, from values with their labels.
+    pub(super) fn choice(
+        &self,
+        name: &str,
+        legend: &str,
+        options: Vec<(String, String)>,
+        default: &str,
+    ) -> Markup {
+        let chosen = self.0.map_or(default, |form| form.get(name));
+        html! {
+            fieldset {
+                legend { (legend) }
+                @for (value, label) in options {
+                    @let is_chosen = value == chosen;
+                    label {
+                        input type="radio" name=(name) value=(value) checked[is_chosen] autofocus[is_chosen];
+                        (label)
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns a drop-down list of values with their labels, for many options.
+    pub(super) fn menu(
+        &self,
+        name: &str,
+        label: &str,
+        options: Vec<(String, String)>,
+        default: &str,
+    ) -> Markup {
+        let chosen = self.0.map_or(default, |form| form.get(name));
+        html! {
+            label.field {
+                (label)
+                select name=(name) required {
+                    @for (value, label) in options {
+                        option value=(value) selected[value == chosen] { (label) }
+                    }
+                }
+            }
+        }
+    }
+
+    pub(super) fn tick(&self, name: &str, value: &str, label: &str, default: bool) -> Markup {
+        let is_ticked = self.0.map_or(default, |form| form.list(name).any(|it| it == value));
+        html! { label.tick { input type="checkbox" name=(name) value=(value) checked[is_ticked]; (label) } }
+    }
+
+    pub(super) fn replicas(&self, default: usize) -> Markup {
+        let counts = (1..=Replication::COUNT_MAX).map(|count| (count.to_string(), count.to_string()));
+        html! { div.inline { (self.choice("replicas", "Replicas", counts.collect(), &default.to_string())) } }
+    }
+
+    pub(super) fn confirm(&self, phrase: &str) -> Markup {
+        self.text("confirm", &format!("To confirm, type {phrase}"), "", true)
+    }
+}
+
+pub(super) fn options(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
+    pairs.iter().map(|(value, label)| ((*value).to_owned(), (*label).to_owned())).collect()
+}
