@@ -5,4 +5,5 @@ metadata:
   name: data
 spec:
   size: 512Mi
+  thin: true
   allowedHosts: ["*"]

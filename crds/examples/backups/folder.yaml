@@ -3,7 +3,7 @@
 apiVersion: basalt.storage/v1alpha1
 kind: BackupTarget
 metadata:
-  name: folder
+  name: offsite   # stands in for the bucket of s3.yaml
 spec:
   url: file://${BASALT_STATE}/backups
 ---
@@ -12,5 +12,5 @@ kind: Backup
 metadata:
   name: data-1
 spec:
-  target: folder
+  target: offsite
   volume: data

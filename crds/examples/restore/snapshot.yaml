@@ -12,7 +12,7 @@ kind: Volume
 metadata:
   name: data-restored
 spec:
-  size: 512Mi
+  size: 10Gi   # at least the snapshot's size
   thin: true   # shares the snapshot's data; without it, the volume is a full copy
   source:
     snapshot: data-monday

@@ -71,6 +71,7 @@ fn definitions_examples_and_refusals() {
     for example in ["node-1", "node-2", "node-3", "volume"] {
         accepted(&fixture, &read(&format!("examples/{example}.yaml")));
     }
+    accepted(&fixture, &VOLUME.replace("1Gi SPEC", "512Mi, allowedHosts: ['*']"));
     defaults_columns_and_short_names(&fixture);
     wrong_volumes(&fixture);
     wrong_nodes(&fixture);

@@ -7,10 +7,12 @@ use anyhow::{Context, Result, bail};
 
 use super::state::{Ports, State};
 use super::{NODES, VOLUMES};
+use crate::progress::Progress;
 use crate::workspace;
 
-/// Size of a file that stands for a disk; it is sparse.
-const DISK_BYTES: u64 = 1 << 30;
+/// Size of a file that stands for a disk; it is sparse. The daemon preallocates the pool's metadata, which
+/// grows with this size: 145 MiB (docs/internals/disk-format.md, "A disk").
+const DISK_BYTES: u64 = 32 << 30;
 /// Variable that stands for the state folder in the examples.
 const STATE_VARIABLE: &str = "${BASALT_STATE}";
 /// Start of the line in which an example names the port of a node.
@@ -81,8 +83,12 @@ impl Examples {
         Ok(())
     }
 
-    /// Makes the files that stand for disks, where they do not exist.
-    pub(super) fn make_disks(&self) -> Result<()> {
+    /// Makes the files that stand for disks, where they do not exist. A smaller one is not enlarged, because
+    /// its pool would keep its small metadata area.
+    pub(super) fn make_disks(&self, progress: Progress) -> Result<()> {
+        if self.disks.iter().any(|disk| fs::metadata(disk).is_ok_and(|file| file.len() < DISK_BYTES)) {
+            progress.say("this folder keeps its small disks; the guides' examples need a new --state-dir");
+        }
         for disk in &self.disks {
             if disk.exists() {
                 continue;
@@ -117,11 +123,14 @@ mod tests {
         let manifests: String = examples.objects.iter().map(|object| object.manifest.as_str()).collect();
         assert!(!manifests.contains("- ${"), "{manifests}");
         assert_eq!(manifests.matches(BIND).count(), 3);
-        examples.make_disks().unwrap();
+        examples.make_disks(Progress::start()).unwrap();
         assert_eq!(examples.disks.len(), 3);
         for disk in &examples.disks {
             assert!(disk.starts_with(state.disks()));
             assert_eq!(fs::metadata(disk).unwrap().len(), DISK_BYTES);
         }
+        fs::write(&examples.disks[0], "a pool").unwrap();
+        examples.make_disks(Progress::start()).unwrap();
+        assert_eq!(fs::metadata(&examples.disks[0]).unwrap().len(), 6, "an existing disk stays as it is");
     }
 }

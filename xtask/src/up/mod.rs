@@ -11,6 +11,7 @@ mod pods;
 mod preflight;
 pub(crate) mod process_id;
 mod processes;
+mod shell;
 mod state;
 mod supervisor;
 mod wait;
@@ -106,14 +107,14 @@ pub(crate) fn up(arguments: &UpArguments) -> Result<()> {
     let (running, other_kind_runs) =
         if arguments.pods { (nodes_run, processes_run) } else { (processes_run, nodes_run) };
     if other_kind_runs || (running && !arguments.detach) {
-        bail!("a cluster is running on {}; stop it with `cargo xtask down`", state.dir().display());
+        bail!("a cluster is running on {}; stop it with `{}`", state.dir().display(), down_command(&state));
     }
     let supervisor = match arguments.pods {
         true => pods::up(arguments, &state, running, progress)?,
         false => up_as_processes(arguments, &state, running, progress)?,
     };
     drop(lock);
-    supervisor.filter(|_| !arguments.detach).map_or(Ok(()), stay)
+    supervisor.filter(|_| !arguments.detach).map_or(Ok(()), |supervisor| stay(&state, supervisor))
 }
 
 /// Runs Basalt as processes of this machine. Returns the supervisor, unless it ran already.
@@ -149,7 +150,7 @@ fn up_as_processes(
         None
     } else {
         progress.say(&format!("preparing {}", state.dir().display()));
-        examples.make_disks()?;
+        examples.make_disks(progress)?;
         issue_certificates(state, &programs, &cluster.identities())?;
         write_files(state, &cluster)?;
         let (mut plan, supervisor) =
@@ -183,7 +184,7 @@ fn up_as_processes(
         verify(state, &programs, volume, progress)?;
     }
     progress.say("every volume is online, and hosts reach it");
-    explain(state, &programs, &cluster, &kubectl);
+    explain(state, &programs, &cluster, &kubectl)?;
     page.announce();
     // All volumes that are served, also those that users made.
     announce(&kubectl, &kubectl.objects(VOLUMES)?);
@@ -317,6 +318,14 @@ pub(crate) fn down(arguments: &DownArguments) -> Result<()> {
         progress.say("nothing to stop: there is no state folder");
         return Ok(());
     };
+    // An `up` that is still starting would go on to start processes, or lose its folder to the wipe.
+    let _lock = state.wait_for_lock(|| {
+        progress.say("waiting for the `up` or `down` that is at work here; Ctrl-C in its terminal ends it");
+    })?;
+    if !state.dir().exists() {
+        progress.say("another `down` has removed the cluster");
+        return Ok(());
+    }
     let nodes_ran = pods::down(&state)?;
     if supervisor::ask(&state, "stop")?.is_some() || nodes_ran {
         progress.say("the cluster is stopped");
@@ -447,37 +456,46 @@ fn announce(kubectl: &Kubectl, volumes: &[Object]) {
     }
 }
 
-/// Prints the next steps for the user.
-fn explain(state: &State, programs: &Programs, cluster: &Cluster<'_>, kubectl: &Kubectl) {
+/// Writes the file for the user's shell, and prints the next steps.
+fn explain(state: &State, programs: &Programs, cluster: &Cluster<'_>, kubectl: &Kubectl) -> Result<()> {
+    shell::prepare(state, kubectl.program(), &programs.path("kubectl-basalt"), kubectl.kubeconfig())?;
     eprintln!();
     eprint!("{}", kubectl.table(&["get", "storagenodes.basalt.storage"]));
     eprint!("{}", kubectl.table(&["get", "volumes.basalt.storage"]));
     eprintln!("\ngo on with:");
-    eprintln!("  export KUBECONFIG={}", kubectl.kubeconfig().display());
-    eprintln!("  {} get bsn,bv", kubectl.program().display());
-    eprintln!(
-        "  {} --config {} status",
-        programs.path("kubectl-basalt").display(),
-        state.client_config().display()
-    );
+    eprintln!("  . {}", shell::quoted(&state.env()));
+    eprintln!("  kubectl get bsn,bv");
+    eprintln!("  kubectl basalt status");
     eprintln!("  the web page is at the address after UI= below");
     for target in cluster.metrics() {
         eprintln!("  curl http://{}/metrics   # {}", target.address, target.process);
     }
     explain_down(state, &state.logs());
+    Ok(())
 }
 
 fn explain_down(state: &State, logs: &Path) {
-    let down =
-        if state.is_default() { String::new() } else { format!(" --state-dir {}", state.dir().display()) };
-    eprintln!("  logs are in {}; `cargo xtask down{down}` stops everything\n", logs.display());
+    eprintln!("  logs are in {}; `{}` stops everything\n", logs.display(), down_command(state));
 }
 
-/// Stays in the foreground until Ctrl-C, which ends this process; the supervisor notices and stops the rest.
-fn stay(mut supervisor: Child) -> Result<()> {
+fn down_command(state: &State) -> String {
+    match state.is_default() {
+        true => "cargo xtask down".to_owned(),
+        false => format!("cargo xtask down --state-dir {}", shell::quoted(state.dir())),
+    }
+}
+
+/// Stays in the foreground until `down`, or until Ctrl-C ends this process; the supervisor notices that and
+/// stops the rest.
+fn stay(state: &State, mut supervisor: Child) -> Result<()> {
     eprintln!("running; Ctrl-C stops everything");
     // Waiting for a child closes the pipe to it, which would tell the supervisor to stop.
     let _pipe = supervisor.stdin.take();
     let status = supervisor.wait().context("cannot wait for the supervisor")?;
-    bail!("the supervisor ended: {status}");
+    if !status.success() {
+        let (log, down) = (state.log("supervisor"), down_command(state));
+        bail!("the supervisor ended ({status}): see {}; `{down}` stops what is left", log.display());
+    }
+    eprintln!("`cargo xtask down` has stopped the cluster");
+    Ok(())
 }

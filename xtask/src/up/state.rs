@@ -76,17 +76,28 @@ impl State {
         self.dir.join(MARKER).is_file()
     }
 
-    /// Locks the folder against other calls of `up` for as long as the file is held.
+    /// Locks the folder against other calls of `up` and `down` for as long as the file is held.
     pub(crate) fn lock(&self) -> Result<fs::File> {
+        let dir = self.dir.display();
+        self.lock_or(|_| bail!("another `cargo xtask up` or `down` is at work on {dir}; wait for its end"))
+    }
+
+    /// Takes the lock of [`State::lock`]. If it is held, calls `before_waiting` and waits for it.
+    pub(crate) fn wait_for_lock(&self, before_waiting: impl FnOnce()) -> Result<fs::File> {
+        self.lock_or(|file| {
+            before_waiting();
+            file.lock().with_context(|| format!("cannot lock {}", self.dir.display()))
+        })
+    }
+
+    fn lock_or(&self, if_held: impl FnOnce(&fs::File) -> Result<()>) -> Result<fs::File> {
         let path = self.dir.join("lock");
         let mut options = fs::File::options();
         let file = options.create(true).append(true).open(&path);
         let file = file.with_context(|| format!("cannot open {}", path.display()))?;
         match file.try_lock() {
             Ok(()) => Ok(file),
-            Err(TryLockError::WouldBlock) => {
-                bail!("another `cargo xtask up` is at work on {}; wait for its end", self.dir.display())
-            }
+            Err(TryLockError::WouldBlock) => if_held(&file).map(|()| file),
             Err(TryLockError::Error(error)) => {
                 Err(error).with_context(|| format!("cannot lock {}", path.display()))
             }
@@ -180,6 +191,11 @@ impl State {
         self.dir.join("kubectl-basalt.toml")
     }
 
+    /// File that the user's shell sources.
+    pub(crate) fn env(&self) -> PathBuf {
+        self.dir.join("env")
+    }
+
     /// Targets of Prometheus, in the form of its file discovery.
     pub(crate) fn metrics_targets(&self) -> PathBuf {
         self.dir.join("metrics-targets.json")
@@ -262,6 +278,8 @@ mod tests {
         let state = State::create(Some(dir.path())).unwrap();
         let lock = state.lock().unwrap();
         assert!(state.lock().unwrap_err().to_string().contains("wait for its end"));
+        let lock = state.wait_for_lock(|| drop(lock)).unwrap();
+        assert!(state.lock().is_err());
         drop(lock);
         state.lock().unwrap();
     }

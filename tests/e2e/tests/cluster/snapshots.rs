@@ -45,7 +45,9 @@ fn comes_down_to(cluster: &Cluster, name: &str, most: u64) -> Result<(), basalt_
     let object = cluster.wait("volumes", name, REPORTED_DEADLINE, "trimmed", fits)?;
     let node = object["status"]["replicas"][0]["node"].as_str().unwrap_or_default().to_owned();
     let provisioned = |object: &Value| bytes(&object["status"]["pools"][0]["committed"]);
-    // The space of thick volumes stays taken.
+    // The space of thick volumes stays taken, and so does that of the thin example.
+    let example = cluster.get("volumes", "data")?.unwrap_or_default()["status"].take();
+    let most = most + if example["replicas"][0]["node"] == node { bytes(&example["used"]) } else { 0 };
     let fits = |object: &Value| bytes(&object["status"]["used"]) <= provisioned(object) + most + (8 << 20);
     cluster.wait("storagenodes", &node, REPORTED_DEADLINE, "given space back", fits)?;
     Ok(())

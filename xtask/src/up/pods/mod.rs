@@ -16,7 +16,7 @@ use super::examples::Example;
 use super::kubernetes::Kubectl;
 use super::state::{Ports, State};
 use super::web::{self, WebPage};
-use super::{NODES, RUNNING_ALREADY, UpArguments, build_beside, explain_down, start_supervisor};
+use super::{NODES, RUNNING_ALREADY, UpArguments, build_beside, explain_down, shell, start_supervisor};
 use crate::previous_release::PreviousRelease;
 use crate::programs::PRODUCT;
 use crate::progress::Progress;
@@ -63,7 +63,10 @@ pub(super) fn up(
         progress.say("writing images");
         images::provide(state, &programs, arguments.bare, progress)?;
         previous.iter().try_for_each(|release| images::provide_previous(state, release))?;
-        link_programs(state, &[&program, &helm, &programs.path("kubectl-basalt")])?;
+        shell::link_programs(
+            &state.pods().join("bin"),
+            &[&program, &helm, &programs.path("kubectl-basalt")],
+        )?;
         Some(supervisor)
     } else {
         progress.say(RUNNING_ALREADY);
@@ -71,6 +74,7 @@ pub(super) fn up(
     };
     progress.say("booting three nodes");
     boot(&nodes, &kubectl)?;
+    shell::write_env(state, &state.pods().join("bin"), kubectl.kubeconfig())?;
     if arguments.bare {
         explain_down(state, &state.pods().join("logs"));
         println!("KUBECONFIG={}", kubectl.kubeconfig().display());
@@ -134,14 +138,18 @@ pub(super) fn supervise(state: &State, until_closed: bool) -> Result<()> {
         thread::spawn(move || sender.send(task(&nodes)));
     };
     watch(|nodes| Ok(nodes.relay()?));
-    watch(|nodes| Ok(nodes.wait()?));
+    watch(|nodes| {
+        nodes.wait()?;
+        bail!("Kubernetes' control plane has ended")
+    });
     if until_closed {
         watch(|_| Ok(io::copy(&mut io::stdin(), &mut io::sink()).map(drop)?));
     }
     let cause = ended.recv()?;
     state.nodes().stop()?;
     web::stop_beside_nodes(state)?;
-    cause
+    // `down` ends the control plane on purpose, and holds the folder's lock until this function returns.
+    cause.or_else(|error| if state.lock().is_err() { Ok(()) } else { Err(error) })
 }
 
 /// Takes the lock that the supervisor holds for its lifetime.
@@ -211,26 +219,11 @@ fn retry(kubectl: &Kubectl, args: &[&str], input: Option<&str>) -> Result<()> {
     })
 }
 
-/// Gathers the user's programs in one folder, for PATH.
-fn link_programs(state: &State, programs: &[&Path]) -> Result<()> {
-    let folder = state.pods().join("bin");
-    let link = || {
-        if folder.exists() {
-            fs::remove_dir_all(&folder)?;
-        }
-        fs::create_dir(&folder)?;
-        programs.iter().try_for_each(|path| {
-            std::os::unix::fs::symlink(path, folder.join(path.file_name().unwrap_or_default()))
-        })
-    };
-    link().with_context(|| format!("cannot fill {}", folder.display()))
-}
-
 /// Prints the next steps for the user, and the kubeconfig for scripts.
 fn explain(state: &State, kubectl: &Kubectl, has_example: bool) {
     let kubeconfig = kubectl.kubeconfig().display();
     eprintln!("\n{}\ngo on with:", kubectl.table(&["get", "bsc,bsn,bv,pvc,pods"]));
-    eprintln!("  export KUBECONFIG={kubeconfig} PATH={}/bin:$PATH", state.pods().display());
+    eprintln!("  . {}", shell::quoted(&state.env()));
     if has_example {
         eprintln!("  kubectl exec -it example -- sh   # the claim is at /data");
     }

@@ -79,7 +79,7 @@ pub(crate) fn passes(cluster: &Cluster) {
 fn run(controller: &Service<'_>, node: &Service<'_>, access: &str, choice: &str) -> Vec<Value> {
     let folder = node.cluster.state().join(format!("sanity-{access}"));
     fs::create_dir(&folder).unwrap();
-    // Thin, because a request without a size gets 1 GiB: as much as a disk of this cluster.
+    // Thin, because a request without a size gets 1 GiB, which a thick volume takes of this machine's disk.
     fs::write(folder.join("class.yaml"), "{attach: fuse, thin: 'true'}").unwrap();
     fs::write(folder.join("attributes.yaml"), "{iopsLimit: 5k}").unwrap();
     let mut command = Command::new(GoProgram::CSI_SANITY.ensure(&mut |line| eprintln!("{line}")).unwrap());
