@@ -2,11 +2,13 @@
 
 import json
 import time
+from pathlib import Path
 
 import pytest
 from ansible_collections.basalt.storage.plugins.filter.preflight_report import preflight_report
 from ansible_collections.basalt.storage.plugins.module_utils.host_checks import Checks
 from ansible_collections.basalt.storage.plugins.module_utils.host_disks import Disks
+from ansible_collections.basalt.storage.plugins.module_utils.host_kernels import check_next_kernel
 from ansible_collections.basalt.storage.plugins.module_utils.host_needs import Needs
 from ansible_collections.basalt.storage.plugins.module_utils.host_settings import HUGE_PAGES, Preparation
 from ansible_collections.basalt.storage.plugins.module_utils.host_system import HostError, System
@@ -15,6 +17,11 @@ from ansible_collections.basalt.storage.plugins.modules.basalt_host import ARGUM
 ROCKY = 'ID="rocky"\nID_LIKE="rhel centos fedora"\n'
 UBUNTU = "ID=ubuntu\nID_LIKE=debian\n"
 MODULES = "nvme-tcp nvme-rdma ib_uverbs rdma_ucm iscsi_tcp dm-multipath scsi_dh_alua vfio-pci fuse loop"
+METAPACKAGES = {
+    "linux-image-aws": "linux-modules-extra-aws",
+    "linux-image-azure-lts-24.04": "linux-modules-extra-azure-lts-24.04",
+    "linux-image-virtual-hwe-24.04": "linux-image-extra-virtual-hwe-24.04",
+}
 EVERYTHING = Needs("kubernetes", ["node"], "192.0.2.7", ["tcp", "rdma", "iscsi"], iommu=True)
 PLAIN = Needs("kubernetes", ["node"], "192.0.2.7")
 
@@ -41,10 +48,10 @@ class Host(System):
         self.path(name).parent.mkdir(parents=True, exist_ok=True)
         self.path(name).write_text(text)
 
-    def offer(self, modules):
-        self.write(
-            "/lib/modules/6.12.0/modules.dep", "".join(f"a/{name}.ko.xz: b.ko\n" for name in modules.split())
-        )
+    def offer(self, modules: str, kernel: str = "6.12.0") -> None:
+        index = "".join(f"a/{name}.ko.xz: b.ko\n" for name in modules.split())
+        self.write(f"/lib/modules/{kernel}/modules.dep", index)
+        self.write(f"/boot/vmlinuz-{kernel}", "")
 
     def boot(self):
         self.write("/proc/cmdline", " ".join(self.boot_arguments))
@@ -64,8 +71,11 @@ class Host(System):
                 return 0, "".join(f"installed {name}t64 {name} (= 1)\n" for name in self.packages), ""
             case ["dnf", "install", "--assumeyes", *names] | ["apt-get", _, _, "install", _, _, *names]:
                 self.packages |= set(names)
-                if "linux-modules-extra-6.12.0" in names:
-                    self.offer(MODULES)
+                for name in names:
+                    if name.startswith("linux-modules-extra-6"):
+                        self.offer(MODULES, name.removeprefix("linux-modules-extra-"))
+            case ["apt-cache", "show", name]:
+                return (0, f"Package: {name}\n", "") if name in METAPACKAGES.values() else (100, "", "")
             case ["modprobe", "--all", "--", *names]:
                 for name in names:
                     self.write(f"/sys/module/{name}/refcnt", "0")
@@ -161,6 +171,29 @@ def test_only_ubuntu_has_a_package_of_further_modules(tmp_path):
     assert "load nvme_tcp, fuse, loop" in Host(tmp_path / "a", UBUNTU, "fuse loop").prepared(PLAIN).changes
     with pytest.raises(HostError, match="lacks ib_uverbs"):
         Host(tmp_path / "b", ROCKY, "fuse loop").prepared()
+
+
+@pytest.mark.parametrize("image", [*METAPACKAGES, "linux-image-generic"])
+@pytest.mark.parametrize("was_prepared", [False, True])
+def test_future_kernels_of_ubuntu_get_the_modules(tmp_path: Path, image: str, was_prepared: bool) -> None:
+    host, own = Host(tmp_path, UBUNTU, MODULES if was_prepared else "fuse loop"), "linux-modules-extra-6.12.0"
+    host.packages = {image, "linux-image-6.12.0", *[own] * was_prepared}
+    host.prepared(PLAIN)
+    assert {name for name in host.packages if "extra" in name} == {own, METAPACKAGES.get(image, own)}
+    assert host.prepared(PLAIN).changes == []
+
+
+def test_no_host_reboots_into_a_kernel_without_its_modules(tmp_path: Path) -> None:
+    host = Host(tmp_path, UBUNTU, "fuse loop")
+    host.prepared(PLAIN)
+    host.offer("fuse loop", "6.8.0-99-aws")
+    check_next_kernel(host)
+    for kernel in ("6.14.0-9-aws", "6.14.0-10-aws"):
+        host.offer("fuse loop", kernel)
+    with pytest.raises(HostError, match="0-10-aws, which lacks nvme_tcp: run the playbook"):
+        check_next_kernel(host)
+    assert host.prepared(PLAIN).changes == ["install linux-modules-extra-6.14.0-10-aws"]
+    check_next_kernel(host)
 
 
 def test_an_iommu_that_stays_off_asks_for_no_second_reboot(tmp_path):

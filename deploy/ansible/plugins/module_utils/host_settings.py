@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import Callable, Sequence
 
+from .host_kernels import BOOT_MODULES, extra_package, following_packages, next_kernel
 from .host_needs import NO_IOMMU_REMEDY, Needs
 from .host_system import HostError, System
 
@@ -71,8 +72,8 @@ class Preparation:
         wanted = list(dict.fromkeys(required + self.needs.optional_modules()))
         missing = [name for name in wanted if not system.module_exists(name)]
         # Ubuntu's kernels for clouds keep these modules in a package of their own.
-        if "ubuntu" in system.distributions and set(missing) & {*required, "nvme_tcp"}:
-            is_new = self._install([f"linux-modules-extra-{system.kernel}"])
+        if "ubuntu" in system.distributions:
+            is_new = self._extra_modules(set(wanted) & {*required, "nvme_tcp"})
             missing = [name for name in missing if not system.module_exists(name)]
             if is_new and self.check_mode:
                 missing = []
@@ -81,7 +82,7 @@ class Preparation:
                 f"Linux {system.kernel} lacks {', '.join(lacking)}: install its modules, or reboot"
             )
         wanted = [name for name in wanted if name not in missing]
-        self._file("/etc/modules-load.d/basalt.conf", wanted)
+        self._file(BOOT_MODULES, wanted)
         if unloaded := [name for name in wanted if not system.module_is_loaded(name)]:
             self._command(f"load {', '.join(unloaded)}", "modprobe", "--all", "--", *unloaded)
 
@@ -228,17 +229,39 @@ class Preparation:
             arguments = " ".join(wanted)
             self._command(f"boot with {arguments}", "grubby", "--update-kernel=ALL", f"--args={arguments}")
 
+    def _extra_modules(self, needed: set[str]) -> bool:
+        """Gives the running, the next and future kernels their modules. True if the running one gains."""
+        system, own = self.system, extra_package(self.system.kernel)
+        is_new = not all(map(system.module_exists, needed)) and self._install([own])
+        installed = self._debian_packages()
+        if needed and (is_new or own in installed or needed - system.modules_of(next_kernel(system))):
+            absent = [name for name in following_packages(installed) if name not in installed]
+            if absent and not self.check_mode and not any(map(self._is_available, absent)):
+                system.succeeds("apt-get", "update")
+            self._install([name for name in absent if self._is_available(name)])
+        # A metapackage may have brought a newer kernel.
+        kernel = next_kernel(system)
+        if kernel != system.kernel and needed - system.modules_of(kernel):
+            self._install([extra_package(kernel)])
+        return is_new
+
+    def _is_available(self, package: str) -> bool:
+        return f"Package: {package}" in self.system.execute(["apt-cache", "show", package])[1].splitlines()
+
+    def _debian_packages(self) -> list[str]:
+        # A package may have been renamed, and then provides its old name.
+        table = self.system.run(
+            "dpkg-query", "--show", "--showformat=${db:Status-Status} ${Package} ${Provides}\n"
+        )
+        return " ".join(re.findall(r"^installed (.*)", table, re.M)).replace(",", " ").split()
+
     def _install(self, packages: list[str]) -> bool:
         """Installs the packages that are missing. Returns true if there were any."""
         system = self.system
         if not packages:
             return False
         if system.family == "debian":
-            # A package may have been renamed, and then provides its old name.
-            table = system.run(
-                "dpkg-query", "--show", "--showformat=${db:Status-Status} ${Package} ${Provides}\n"
-            )
-            installed = " ".join(re.findall(r"^installed (.*)", table, re.M)).replace(",", " ").split()
+            installed = self._debian_packages()
             missing = [name for name in packages if name not in installed]
             install = [
                 "apt-get",

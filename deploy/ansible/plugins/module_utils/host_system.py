@@ -99,6 +99,9 @@ class System:
     def module_exists(self, name: str) -> bool:
         return self.module_is_loaded(name) or name in self._modules("modules.dep")
 
-    def _modules(self, index: str) -> set[str]:
-        lines = self.read(f"/lib/modules/{self.kernel}/{index}").splitlines()
+    def modules_of(self, kernel: str) -> set[str]:
+        return self._modules("modules.builtin", kernel) | self._modules("modules.dep", kernel)
+
+    def _modules(self, index: str, kernel: str = "") -> set[str]:
+        lines = self.read(f"/lib/modules/{kernel or self.kernel}/{index}").splitlines()
         return {os.path.basename(line.partition(".ko")[0]).replace("-", "_") for line in lines}

@@ -7,6 +7,9 @@
     fail_msg: "A reboot needs basalt_allow_reboot, and a play with `serial: 1`."
     quiet: true
 
+- name: Check that the next kernel has the modules
+  basalt.storage.host_next_kernel:
+
 - name: Mark the host as stopped
   ansible.builtin.copy:
     dest: "{{ basalt_host_stop_mark }}"
