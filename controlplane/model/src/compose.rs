@@ -328,7 +328,8 @@ impl Search<'_> {
             // The random part spreads volumes that are proposed together.
             chosen.sort_by_cached_key(|Placement { node, .. }| {
                 let is_closed = !self.service().is_offered_by(self.state, node);
-                (Some(node) != pinned, is_closed, self.state.targets_on(node), random.next_u64())
+                let targets = (placement::target_load(self.state, node), self.state.targets_on(node));
+                (Some(node) != pinned, is_closed, targets, random.next_u64())
             });
         }
         Ok(chosen)

@@ -242,4 +242,51 @@ impl Bytes {
     pub fn round_up(self, unit: Bytes) -> Option<Bytes> {
         if unit.0 == 0 { Some(self) } else { self.0.checked_next_multiple_of(unit.0).map(Bytes) }
     }
+
+    /// Writes the size for a message, rounded down: `996Mi`, `1.46Ti`.
+    pub(crate) fn at_most(self) -> String {
+        self.quantity(|size, unit| size / unit)
+    }
+
+    /// Writes the size for a message, rounded up.
+    pub(crate) fn at_least(self) -> String {
+        self.quantity(u128::div_ceil)
+    }
+
+    /// Writes the size of a volume for a user to copy: in MiB, if a larger unit would round it.
+    pub(crate) fn exactly(self) -> String {
+        let short = self.at_least();
+        if short == self.at_most() { short } else { format!("{}Mi", self.0.div_ceil(1 << 20)) }
+    }
+
+    fn quantity(self, divide: fn(u128, u128) -> u128) -> String {
+        let units = [(50_u32, "Pi"), (40, "Ti"), (30, "Gi")];
+        let Some((shift, unit)) = units.into_iter().find(|(shift, _)| self.0 >> *shift > 0) else {
+            return format!("{}Mi", divide(self.0.into(), 1 << 20));
+        };
+        let hundredths = divide(u128::from(self.0) * 100, 1 << shift);
+        let number = format!("{}.{:02}", hundredths / 100, hundredths % 100);
+        format!("{}{unit}", number.trim_end_matches('0').trim_end_matches('.'))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_in_messages_have_their_largest_unit() {
+        for (mib, expected) in [
+            (0, ["0Mi"; 3]),
+            (1_000, ["1000Mi"; 3]),
+            (1_536, ["1.5Gi"; 3]),
+            (102_400, ["100Gi"; 3]),
+            (2_097_152, ["2Ti"; 3]),
+            (1_025, ["1Gi", "1.01Gi", "1025Mi"]),
+        ] {
+            let size = Bytes(mib << 20);
+            assert_eq!([size.at_most(), size.at_least(), size.exactly()], expected);
+        }
+        assert_eq!(Bytes(u64::MAX).at_least(), "16384Pi");
+    }
 }

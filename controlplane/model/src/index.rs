@@ -31,6 +31,8 @@ pub(crate) struct Index {
     pub(crate) arriving: BTreeMap<Placement, BTreeSet<VolumeId>>,
     /// Replicated volumes of which a node is the target, or is likely to be.
     pub(crate) targets: BTreeMap<NodeName, u32>,
+    /// Volumes without a mirror that a node holds, and so serves.
+    pub(crate) unmirrored: BTreeMap<NodeName, u32>,
     /// Rebuilds that are admitted.
     pub(crate) rebuilds: BTreeMap<(RebuildSide, NodeName), u32>,
     pub(crate) expiry: BTreeMap<Revision, RequestId>,
@@ -57,7 +59,7 @@ impl Index {
         for socket in volume.attachments.sockets() {
             edit(&mut self.sockets_by_node, &socket.node, |ids| ids.insert(volume.id));
         }
-        self.count_work(volume.replication.as_ref(), |count| *count += 1);
+        self.count_work(volume, |count| *count += 1);
     }
 
     /// Takes a volume out; it must be as it was when it was added.
@@ -80,7 +82,7 @@ impl Index {
         for socket in volume.attachments.sockets() {
             edit(&mut self.sockets_by_node, &socket.node, |ids| ids.remove(&volume.id));
         }
-        self.count_work(volume.replication.as_ref(), |count| *count -= 1);
+        self.count_work(volume, |count| *count -= 1);
     }
 
     /// Adds a snapshot.
@@ -131,8 +133,10 @@ impl Index {
         }
     }
 
-    fn count_work(&mut self, replication: Option<&Replication>, count: fn(&mut u32)) {
-        let Some(replication) = replication else { return };
+    fn count_work(&mut self, volume: &Volume, count: fn(&mut u32)) {
+        let Some(replication) = &volume.replication else {
+            return edit(&mut self.unmirrored, &volume.placement.node, count);
+        };
         let target = replication.target_replica();
         if let Some(target) = target.or(replication.replicas.first()) {
             edit(&mut self.targets, target.node(), count);

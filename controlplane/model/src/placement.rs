@@ -8,8 +8,13 @@ use crate::state::State;
 use crate::volume::VolumeSpec;
 use basalt_desired::PoolHealth;
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+
+/// Number of replicas in a pool, or of targets on a node, up to which only space counts. A few volumes differ
+/// too much for their number to measure load.
+pub(crate) const FEW_VOLUMES: u64 = 8;
 
 /// Node and pool of a volume's data.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -105,7 +110,7 @@ impl Demand {
 
     /// Returns the claim on a pool with this extent size; `None` if it does not fit a number.
     pub fn claim(self, allocation_unit: Bytes) -> Option<Claim> {
-        let table = Claim { checksummed: self.checksums.into(), ..Claim::default() };
+        let table = Claim { checksummed: self.checksums.into(), replicas: 1, ..Claim::default() };
         if self.thin {
             return Some(Claim { promised: self.size, ..table });
         }
@@ -167,14 +172,14 @@ impl fmt::Display for NoFit {
         }
         if self.too_small > 0 {
             // Free space is rounded down and needed space up, so that the numbers explain the refusal.
-            let (largest, needed) = (self.largest_free.0 >> 20, self.demand.size.0.div_ceil(1 << 20));
+            let (largest, needed) = (self.largest_free.at_most(), self.demand.size.at_least());
             match self.demand.thin {
                 true => write!(
                     f,
-                    " (the largest may promise {largest}Mi more to thin volumes, and {needed}Mi are asked for; the pools' \
+                    " (the largest may promise {largest} more to thin volumes, and {needed} are asked for; the pools' \
                      overProvisioningPercent sets the limit)"
                 )?,
-                false => write!(f, " (the largest has {largest}Mi free, and {needed}Mi are needed)")?,
+                false => write!(f, " (the largest has {largest} free, and {needed} are needed)")?,
             }
         }
         Ok(())
@@ -236,7 +241,7 @@ impl Service {
     }
 }
 
-/// Chooses the fitting pool with the most free space; among equals the first by name.
+/// Chooses a fitting pool with much free space and few volumes.
 ///
 /// `reserved` is space that commands which are not applied yet will take.
 pub fn place(
@@ -279,7 +284,7 @@ pub(crate) struct Request<'a> {
 }
 
 /// Rank of a pool that fits. Earlier fields weigh more.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     offers_service: bool,
     in_new_zone: bool,
@@ -290,12 +295,21 @@ struct Rank {
     /// True if the replica's data is sure to leave the pool below [`space::NEAR_FULL`].
     stays_roomy: bool,
     has_origin: bool,
+}
+
+/// Pool that fits.
+struct Fit {
+    placement: Placement,
+    rank: Rank,
     free: Bytes,
+    /// Number of its replicas. For a single replica, which is its own target, the node's targets are added.
+    load: u64,
 }
 
 impl Request<'_> {
-    /// Chooses the pool with the highest [`Rank`] among those that are `open` to another replica; among
-    /// equals the first by name.
+    /// Chooses among the pools with the highest [`Rank`] that are `open` to another replica. Of those whose
+    /// room is comparable to the most, the least loaded wins, then the one with the most room, then the first
+    /// by name.
     pub(crate) fn place(
         &self,
         state: &State,
@@ -312,7 +326,7 @@ impl Request<'_> {
         open: impl Fn(&NodeName, &PoolName) -> bool,
     ) -> Result<Placement, NoFit> {
         let mut refused = NoFit { demand: self.demand, ..NoFit::default() };
-        let mut best: Option<(Rank, Placement)> = None;
+        let mut fits = Vec::new();
         for node in nodes {
             for (pool, spec) in &node.spec.pools {
                 refused.pools += 1;
@@ -334,16 +348,16 @@ impl Request<'_> {
                     Some(seen) if self.service.size > seen.volume_size_max() => refused.small_units += 1,
                     Some(seen) => {
                         let placement = Placement { node: node.name.clone(), pool: pool.clone() };
-                        if let Some(rank) = self.judge(state, &placement, spec, seen, &mut refused)
-                            && best.as_ref().is_none_or(|(most, _)| rank > *most)
-                        {
-                            best = Some((rank, placement));
-                        }
+                        fits.extend(self.judge(state, &placement, spec, seen, &mut refused));
                     }
                 }
             }
         }
-        best.map(|(_, placement)| placement).ok_or(refused)
+        let Some((rank, most)) = fits.iter().map(|fit| (fit.rank, fit.free)).max() else {
+            return Err(refused);
+        };
+        let best = fits.into_iter().filter(|fit| fit.rank == rank && is_comparable(fit.free, most));
+        best.min_by_key(|fit| (fit.load, Reverse(fit.free))).map(|fit| fit.placement).ok_or(refused)
     }
 
     /// Ranks a pool that is in service, or counts why it has no room.
@@ -354,7 +368,7 @@ impl Request<'_> {
         spec: &PoolSpec,
         observed: &PoolObserved,
         refused: &mut NoFit,
-    ) -> Option<Rank> {
+    ) -> Option<Fit> {
         let (demand, size) = (self.demand.without((self.claimed)(placement)), (self.size)(placement));
         let mut claim = state.claim(placement);
         claim.add(self.reserved.get(placement).copied().unwrap_or_default());
@@ -375,7 +389,7 @@ impl Request<'_> {
         } else if !size.least.is_zero() && !room.holds(size.least, space::REBUILD_STOP) {
             refused.would_fill += 1;
         } else {
-            return Some(Rank {
+            let rank = Rank {
                 offers_service: self.service.is_offered_by(state, &placement.node),
                 in_new_zone: self.spread.is_new(state, placement),
                 is_trusted: state
@@ -385,11 +399,28 @@ impl Request<'_> {
                 keeps_bases,
                 stays_roomy: !demand.thin || room.holds(size.most, space::NEAR_FULL),
                 has_origin: size.shares,
+            };
+            let targets = if self.service.is_single { target_load(state, &placement.node) } else { 0 };
+            return Some(Fit {
+                placement: placement.clone(),
+                rank,
+                load: claim.replicas.max(FEW_VOLUMES) + targets,
                 free: if demand.thin { free.min(room.backing()) } else { free },
             });
         }
         None
     }
+}
+
+/// Returns true if a pool has enough room, beside another, to be preferred for having fewer volumes.
+pub(crate) fn is_comparable(free: Bytes, other: Bytes) -> bool {
+    free.0 >= other.0 / 2
+}
+
+/// Returns the number of volumes that a node serves, and at least [`FEW_VOLUMES`].
+pub(crate) fn target_load(state: &State, node: &NodeName) -> u64 {
+    let unmirrored = state.index.unmirrored.get(node).copied().unwrap_or_default();
+    u64::from(state.targets_on(node) + unmirrored).max(FEW_VOLUMES)
 }
 
 /// Returns true if a pool is known to write less than a volume's block atomically.

@@ -283,8 +283,8 @@ pub enum Refusal {
     NoFit(NoFit),
     /// The chosen pool is too small by now.
     #[error(
-        "pool {pool} of node {node} has {}Mi free, and {}Mi are needed",
-        .free.0 >> 20, .needed.0.div_ceil(1 << 20)
+        "pool {pool} of node {node} has {} free, and {} are needed",
+        .free.at_most(), .needed.at_least()
     )]
     PoolTooSmall {
         /// The node.
@@ -387,7 +387,7 @@ pub enum Refusal {
         volume: VolumeName,
     },
     /// A volume that is restored holds all of its snapshot.
-    #[error("spec.size is less than the {0}Mi of snapshot {snapshot}: ask for at least that", .size.0.div_ceil(1 << 20))]
+    #[error("spec.size is less than the {0} of snapshot {snapshot}: ask for at least that", .size.exactly())]
     SmallerThanSnapshot {
         /// The snapshot.
         snapshot: SnapshotName,

@@ -54,6 +54,8 @@ pub struct Claim {
     pub held: Bytes,
     /// Number of copies with checksums. While there is one, the pool has a checksum table.
     pub checksummed: u64,
+    /// Number of replicas of volumes.
+    pub replicas: u64,
 }
 
 impl Claim {
@@ -63,6 +65,7 @@ impl Claim {
         self.promised.0 += other.promised.0;
         self.held.0 += other.held.0;
         self.checksummed += other.checksummed;
+        self.replicas += other.replicas;
     }
 
     /// Returns the sum of both kinds.
@@ -76,6 +79,7 @@ impl Claim {
         self.promised.0 -= other.promised.0;
         self.held.0 -= other.held.0;
         self.checksummed -= other.checksummed;
+        self.replicas -= other.replicas;
     }
 }
 
@@ -237,7 +241,12 @@ mod tests {
     }
 
     fn claim(guaranteed: u64, promised: u64, held: u64) -> Claim {
-        Claim { guaranteed: Bytes(guaranteed), promised: Bytes(promised), held: Bytes(held), checksummed: 0 }
+        Claim {
+            guaranteed: Bytes(guaranteed),
+            promised: Bytes(promised),
+            held: Bytes(held),
+            ..Claim::default()
+        }
     }
 
     #[test]

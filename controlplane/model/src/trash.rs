@@ -500,7 +500,7 @@ impl TrashRefusal {
 fn lacking(missing: Bytes) -> String {
     match missing.0 {
         0 => " (thin volumes could write nothing new)".to_owned(),
-        missing => format!(" ({}Mi are missing)", missing.div_ceil(1 << 20)),
+        _ => format!(" ({} are missing)", missing.at_least()),
     }
 }
 

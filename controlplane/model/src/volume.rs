@@ -155,7 +155,7 @@ impl Volume {
         let reported = observed.as_ref().and_then(|observed| observed.allocated).unwrap_or_default();
         let held = if provisioned { guaranteed } else { guaranteed.min(reported) };
         let checksummed = (self.spec.has_checksums() || integrity::report(observed).is_some()).into();
-        Claim { guaranteed, promised, held, checksummed }
+        Claim { guaranteed, promised, held, checksummed, replicas: 1 }
     }
 }
 

@@ -186,7 +186,7 @@ impl State {
         let differs = match () {
             () if spec.size < volume.size => Some((
                 Field::Size,
-                format!("at least {}Mi, because a volume never shrinks", volume.size.0 >> 20),
+                format!("at least {}, because a volume never shrinks", volume.size.exactly()),
             )),
             () if spec.replicas < volume.spec.replicas => {
                 let count = volume.spec.replicas;

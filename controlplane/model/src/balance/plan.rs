@@ -1,13 +1,15 @@
-//! The planner: a greedy search for moves that even out the fill of pools, and then the targets of nodes.
+//! The planner: a greedy search for moves that even out the fill of pools, then their numbers of replicas,
+//! and then the targets of nodes.
 //!
-//! Each move of a replica at least halves the gap between two pools or narrows it without reversing it, so it
-//! lowers the sum of the squared fills, weighted by capacity. Each move of a target lowers the sum of the
-//! squared target counts. No later plan can therefore undo an earlier one, unless the data has changed.
+//! Each move for the fill at least halves the gap between two pools or narrows it without reversing it, so it
+//! lowers the sum of the squared fills, weighted by capacity. Each other move lowers the sum of the squared
+//! counts, and makes no even pair of pools uneven. No later plan therefore reverses a move, unless the data
+//! has changed.
 
 use super::checks::{Arriving, Load, check_steady};
 use super::{Move, MoveKind};
 use crate::ids::{Bytes, NodeName, VolumeId};
-use crate::placement::Placement;
+use crate::placement::{FEW_VOLUMES, Placement, is_comparable};
 use crate::state::State;
 use crate::volume::{Lifecycle, Volume};
 use std::cmp::Reverse;
@@ -27,7 +29,8 @@ pub struct PlanOptions {
     pub targets: bool,
     /// True to move the only replica of a volume too. Its hosts must then follow it to a new path.
     pub unreplicated: bool,
-    /// Difference in percentage points up to which the fills of two pools count as even.
+    /// Difference in percentage points up to which the fills of two pools count as even. Their numbers of
+    /// replicas may differ by as many percent.
     pub tolerance_percent: u8,
 }
 
@@ -87,6 +90,8 @@ struct Planner<'a> {
     plan: RebalancePlan,
     /// Candidates of each entry of `plan.pools`.
     candidates: Vec<Vec<Candidate<'a>>>,
+    /// Number of replicas in each entry of `plan.pools`, after the moves so far.
+    replicas: Vec<u64>,
     arriving: Arriving,
     /// Pools that a replica of a volume is to leave and to reach. A volume moves one replica per plan.
     moved: BTreeMap<VolumeId, (Placement, Placement)>,
@@ -101,6 +106,7 @@ impl State {
             options,
             plan: RebalancePlan::default(),
             candidates: Vec::new(),
+            replicas: Vec::new(),
             arriving: Arriving::new(self, BTreeMap::new()),
             moved: BTreeMap::new(),
         };
@@ -111,7 +117,9 @@ impl State {
             open.for_each(|pool| planner.measure(pool));
         }
         if options.pools {
-            planner.even_out_pools();
+            planner.even_out_pools(|planner, pool| planner.fill(pool, 0), Planner::best_candidate);
+            planner
+                .even_out_pools(|planner, pool| planner.replicas[pool].into(), Planner::smallest_candidate);
         }
         planner.even_out_targets();
         planner.plan
@@ -142,21 +150,28 @@ impl<'a> Planner<'a> {
             let may_move = (volume.spec.replicas > 1 || self.options.unreplicated)
                 && is_free_to_leave(volume, &pool.node)
                 && !shares(volume);
-            (may_move && size > 0).then_some(Candidate { volume, load: *load, size })
+            may_move.then_some(Candidate { volume, load: *load, size })
         };
         let candidates = loads.iter().filter_map(candidate).collect();
         self.candidates.push(candidates);
+        self.replicas.push(room.claim.replicas);
         let taken = Bytes(room.claim.guaranteed.0.saturating_add(written));
         self.plan.pools.push(PoolFill { pool, capacity: room.capacity, before: taken, after: taken });
     }
 
-    fn even_out_pools(&mut self) {
+    /// Moves replicas from the pools with the highest `level` to those with the lowest, while `choose` finds
+    /// a candidate.
+    fn even_out_pools(
+        &mut self,
+        level: fn(&Self, usize) -> i128,
+        choose: fn(&Self, usize, usize) -> Option<usize>,
+    ) {
         let mut exhausted = BTreeSet::new();
         loop {
             let mut order: Vec<usize> = (0..self.plan.pools.len()).collect();
-            order.sort_by_key(|pool| Reverse(self.fill(*pool, 0)));
+            order.sort_by_key(|pool| Reverse(level(self, *pool)));
             let Some(from) = order.iter().copied().find(|pool| !exhausted.contains(pool)) else { return };
-            let found = order.iter().rev().find_map(|to| Some((*to, self.best_candidate(from, *to)?)));
+            let found = order.iter().rev().find_map(|to| Some((*to, choose(self, from, *to)?)));
             match found {
                 None => drop(exhausted.insert(from)),
                 Some(_) if self.plan.moves.len() == REPLICA_MOVES_MAX => return self.plan.is_cut = true,
@@ -175,16 +190,51 @@ impl<'a> Planner<'a> {
     fn best_candidate(&self, from: usize, to: usize) -> Option<usize> {
         let gap = |size: u64| self.fill(from, -i128::from(size)) - self.fill(to, size.into());
         let before = gap(0);
-        if before <= i128::from(self.options.tolerance_percent) * FULL / 100 {
+        if self.tolerates(before) {
             return None;
         }
+        self.cheapest(from, to, |size| {
+            Some(gap(size)).filter(|after| (-before / 2..before).contains(after)).map(i128::abs)
+        })
+    }
+
+    /// Returns the position of the candidate with the least data, if its move evens out the numbers of
+    /// replicas and leaves the fills even.
+    fn smallest_candidate(&self, from: usize, to: usize) -> Option<usize> {
+        let (pools, count) = (&self.plan.pools, self.replicas[from]);
+        let tolerated = (count * u64::from(self.options.tolerance_percent) / 100).max(1);
+        let free = |pool: usize| Bytes(pools[pool].capacity.0.saturating_sub(pools[pool].after.0));
+        if count <= FEW_VOLUMES.max(self.replicas[to] + tolerated) || !is_comparable(free(to), free(from)) {
+            return None;
+        }
+        let position = self.cheapest(from, to, |size| Some(size.into()))?;
+        let size = i128::from(self.candidates[from][position].size);
+        let (lowered, raised) = (self.fill(from, -size), self.fill(to, size));
+        let stays_even = |before: i128, after: i128| self.tolerates(after) || !self.tolerates(before);
+        let mut others =
+            (0..pools.len()).filter(|pool| ![from, to].contains(pool)).map(|pool| self.fill(pool, 0));
+        let is_even = self.tolerates(raised - lowered)
+            && others.all(|other| {
+                stays_even(other - self.fill(from, 0), other - lowered)
+                    && stays_even(self.fill(to, 0) - other, raised - other)
+            });
+        (size == 0 || is_even).then_some(position)
+    }
+
+    /// Returns true if a pool may be this much fuller than another.
+    fn tolerates(&self, gap: i128) -> bool {
+        gap <= i128::from(self.options.tolerance_percent) * FULL / 100
+    }
+
+    /// Returns the position of the candidate that may move and whose size has the lowest cost. A size without
+    /// a cost is ruled out.
+    fn cheapest(&self, from: usize, to: usize, cost: impl Fn(u64) -> Option<i128>) -> Option<usize> {
         let pools = (&self.plan.pools[from].pool, &self.plan.pools[to].pool);
         let mut useful: Vec<(i128, usize)> = (self.candidates[from].iter().enumerate())
             .filter(|(_, candidate)| !self.moved.contains_key(&candidate.volume.id))
-            .map(|(position, candidate)| (gap(candidate.size), position))
-            .filter(|(after, _)| (-before / 2..before).contains(after))
+            .filter_map(|(position, candidate)| Some((cost(candidate.size)?, position)))
             .collect();
-        useful.sort_unstable_by_key(|(after, position)| (after.abs(), *position));
+        useful.sort_unstable();
         useful.into_iter().map(|(_, position)| position).find(|position| {
             let Candidate { volume, load, .. } = self.candidates[from][*position];
             self.state.check_destination(volume, load, pools, &self.arriving).is_ok()
@@ -193,6 +243,8 @@ impl<'a> Planner<'a> {
 
     fn move_replica(&mut self, from: usize, to: usize, candidate: usize) {
         let Candidate { volume, size, .. } = self.candidates[from].swap_remove(candidate);
+        self.replicas[from] -= 1;
+        self.replicas[to] += 1;
         let pools = &mut self.plan.pools;
         pools[from].after.0 = pools[from].after.0.saturating_sub(size);
         pools[to].after.0 = pools[to].after.0.saturating_add(size);

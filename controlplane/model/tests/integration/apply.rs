@@ -9,6 +9,7 @@ mod attachments;
 mod balance;
 mod caches;
 mod cordons;
+mod counts;
 mod disks;
 mod failover;
 mod imports;

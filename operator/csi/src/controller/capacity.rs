@@ -95,6 +95,7 @@ fn free(pool: &Pool, status: &PoolStatus, thin: bool, checksums: bool) -> u64 {
         promised: Bytes(provisioned.0.saturating_sub(guaranteed.0)),
         held: guaranteed,
         checksummed: checksums.into(),
+        ..Claim::default()
     };
     let over = pool.over_provisioning_percent.map(|percent| OverProvisioning(percent.unsigned_abs()));
     // The size of the checksum table follows from the allocation unit and the number of disks.
