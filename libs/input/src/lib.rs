@@ -6,8 +6,10 @@
 
 mod echo;
 mod file;
+mod lookalike;
 
 pub use echo::{LINE_CHARS_MAX, excerpt, first_line, shorten};
 pub use file::{
     LINE_BYTES_MAX, check_system_roots, decode, decode_lines, read, read_from, read_pem, read_text, text,
 };
+pub use lookalike::{lookalike, lookalike_in_file};

@@ -4,10 +4,11 @@
 //! fills the gaps from a file, [`read`] reads a file alone. Files are taken as editors save them: UTF-8 with
 //! or without a byte-order mark, and UTF-16 with one.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::{io, process};
 
-use basalt_input::{LINE_CHARS_MAX, decode, excerpt, shorten};
+use basalt_input::{LINE_CHARS_MAX, decode, excerpt, lookalike, lookalike_in_file, shorten};
 use serde::de::{DeserializeOwned, Deserializer, Error as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -100,9 +101,20 @@ pub fn arguments<T: clap::Parser>() -> T {
         parsed.map_err(|error| error.format(&mut command))
     });
     parsed.unwrap_or_else(|error| {
+        if let Some(note) = pasted_argument(std::env::args_os()).filter(|_| error.use_stderr()) {
+            eprintln!("{note}");
+        }
         let Some(text) = shortened(&error) else { error.exit() };
         eprintln!("{}", text.trim_end());
         process::exit(error.exit_code())
+    })
+}
+
+/// Returns a note for a command that has failed, if an argument has a character that only looks plain. The
+/// note does not repeat the argument, which may be a key.
+pub fn pasted_argument(command_line: impl Iterator<Item = OsString>) -> Option<String> {
+    command_line.enumerate().skip(1).find_map(|(number, argument)| {
+        Some(format!("note: argument {number} has {}", lookalike(argument.to_str()?)?))
     })
 }
 
@@ -146,7 +158,8 @@ fn describe(error: &toml::de::Error, text: &str) -> String {
     let start = before.rfind('\n').map_or(0, |end| end + 1);
     let (line, column) = (before.matches('\n').count() + 1, before[start..].chars().count() + 1);
     let quoted = excerpt(text[start..].lines().next().unwrap_or_default(), LINE_CHARS_MAX);
-    format!("line {line}, column {column}, in `{quoted}`: {reason}")
+    let cause = lookalike_in_file(text).map(|found| format!("; {found}")).unwrap_or_default();
+    format!("line {line}, column {column}, in `{quoted}`: {reason}{cause}")
 }
 
 /// Path in a settings file, for `#[serde(default, deserialize_with = "basalt_settings::path")]`. An empty one
@@ -248,6 +261,14 @@ mod tests {
         for said in [check("--key=a\nsecret").unwrap_err(), error(b"tls-ca = \"\"\"a\nsecret\"\"\"")] {
             assert!(said.contains(CONTENT_AS_PATH) && !said.contains("secret"), "{said}");
         }
+    }
+
+    #[test]
+    fn a_lookalike_is_named_in_a_file_and_in_an_argument() {
+        assert!(error("\nmember-id\u{a0}= 1".as_bytes()).contains("line 2 has a no-break space"));
+        let note = |words: [&str; 2]| pasted_argument(words.into_iter().map(OsString::from));
+        assert!(note(["a", "--id\u{a0}1"]).unwrap().contains("argument 1 has a no-break space"));
+        assert_eq!(note(["my\u{a0}tools/a", "--id=1"]), None);
     }
 
     #[test]
