@@ -47,3 +47,8 @@ LABEL org.opencontainers.image.title=basalt-initiator
 COPY --from=build /images/basalt-initiator/ /
 USER 0:0
 ENTRYPOINT ["/usr/local/bin/basalt-initiator"]
+
+FROM empty AS basalt-transfer
+LABEL org.opencontainers.image.title=basalt-transfer
+COPY --from=build /images/basalt-transfer/ /
+USER 0:0

@@ -2,6 +2,7 @@
 
 mod archive;
 mod system;
+mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -50,7 +51,6 @@ const NODE_TOOLS: &[Requirement] = &[
     Requirement { program: "xfs_repair", package: "xfsprogs" },
     Requirement { program: "xfs_growfs", package: "xfsprogs" },
     Requirement { program: "modprobe", package: "kmod" },
-    Requirement { program: "nft", package: "nftables" },
 ];
 
 /// Programs that speak NVMe/RDMA.
@@ -74,7 +74,7 @@ const CA_CERTIFICATES: &[Requirement] =
 
 /// Returns the Debian packages whose files go into the images.
 pub(crate) fn requirements() -> Vec<Requirement> {
-    [NODE_TOOLS, RDMA_CORE, OPENSSL, CA_CERTIFICATES].concat()
+    [NODE_TOOLS, transfer::TOOLS, RDMA_CORE, OPENSSL, CA_CERTIFICATES].concat()
 }
 
 /// Options of `images`.
@@ -124,8 +124,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
             images.entry(program).or_default().push(image);
         }
     }
-    for (program, _) in PROGRAMS {
-        let (image, others) = images[program].split_first().context("no architecture")?;
+    for (program, variants) in images {
+        let (image, others) = variants.split_first().context("no architecture")?;
         if *unpacked {
             image.unpack(&out.join(program))?;
             println!("{}", out.join(program).display());
@@ -155,11 +155,21 @@ pub(crate) fn check_foreign(architecture: Architecture, progress: Progress) -> R
         let start = |words: &[&str]| {
             Command::new("chroot").arg(&root).arg(format!("/{emulator}")).args(words).output()
         };
-        let started = start(&[&image.entrypoint[0], "--version"]).context("cannot run chroot")?;
-        let said = String::from_utf8_lossy(&started.stdout);
-        ensure!(started.status.success() && said.contains(VERSION), "{program} does not start: {started:?}");
-        println!("{}: {}", image.name, said.trim());
-        for tool in NODE_TOOLS.iter().filter(|_| program == "basalt-csi") {
+        if let Some(entrypoint) = image.entrypoint.first() {
+            let started = start(&[entrypoint, "--version"]).context("cannot run chroot")?;
+            let said = String::from_utf8_lossy(&started.stdout);
+            ensure!(
+                started.status.success() && said.contains(VERSION),
+                "{program} does not start: {started:?}"
+            );
+            println!("{}: {}", image.name, said.trim());
+        }
+        let tools = match program {
+            "basalt-csi" => NODE_TOOLS,
+            transfer::NAME => transfer::TOOLS,
+            _ => &[],
+        };
+        for tool in tools {
             // The loader lists the libraries instead of running the tool (ld.so(8)).
             let listed = start(&["-E", "LD_TRACE_LOADED_OBJECTS=1", &format!("/usr/sbin/{}", tool.program)])?;
             let said = String::from_utf8_lossy(&listed.stdout);
@@ -191,9 +201,14 @@ pub(crate) fn of_product(
         let labels = [("title", program), ("version", VERSION), ("revision", &commit)];
         image.labels =
             labels.map(|(key, value)| (format!("org.opencontainers.image.{key}"), value.to_owned())).into();
+        add_copyright(&mut image, "libc6");
+        if program == transfer::NAME {
+            image.entrypoint.clear();
+            add_tools(&mut image, transfer::TOOLS)?;
+            return Ok((program, image));
+        }
         image.add_program(&path, &stripped(programs, architecture, program)?)?;
         image.add_file("/usr/share/doc/basalt/LICENSE", &workspace::root().join("LICENSE"));
-        add_copyright(&mut image, "libc6");
         if system.libraries(&programs.path(program))?.iter().any(|(path, _)| path.contains("/libcrypto.")) {
             add_copyright(&mut image, "libssl-dev");
         }
@@ -208,17 +223,22 @@ pub(crate) fn of_product(
         }
         Ok((program, image))
     };
-    PROGRAMS.into_iter().map(image).collect()
+    PROGRAMS.into_iter().chain([(transfer::NAME, ROOT)]).map(image).collect()
 }
 
-fn add_node_tools(image: &mut Image) -> Result<()> {
-    for Requirement { program, package } in NODE_TOOLS {
+fn add_tools(image: &mut Image, tools: &[Requirement]) -> Result<()> {
+    for Requirement { program, package } in tools {
         let found =
             archive::PATH.split(':').find_map(|folder| image.system.find(&format!("{folder}/{program}")));
         let found = found.with_context(|| format!("{program} is missing: install the package {package}"))?;
         image.add_program(&format!("/usr/sbin/{program}"), &found)?;
         add_copyright(image, package);
     }
+    Ok(())
+}
+
+fn add_node_tools(image: &mut Image) -> Result<()> {
+    add_tools(image, NODE_TOOLS)?;
     // Debian 13's kmod opens these when it meets a compressed module, so ldd does not list them.
     for library in ["liblzma.so.5", "libzstd.so.1"] {
         let path = format!("/lib/{}/{library}", image.system.architecture.triplet());
@@ -360,6 +380,7 @@ mod tests {
         assert!(file.contains(&format!("image.version={VERSION} ")));
         assert!(file.contains(&format!("ENV PATH={}\n", archive::PATH)));
         assert_eq!(file.matches("ENTRYPOINT").count(), PROGRAMS.len());
+        assert!(file.contains(&format!("COPY --from=build /images/{}/ /\n", transfer::NAME)));
         for (program, user) in PROGRAMS {
             let stage = format!(
                 "FROM empty AS {program}\nLABEL org.opencontainers.image.title={program}\nCOPY --from=build /images/{program}/ /\n\

@@ -28,11 +28,8 @@ impl Image {
         cipher: Option<Encryption>,
     ) -> anyhow::Result<Self> {
         let shown = path.display();
-        ensure!(path != Path::new("-"), "an image is sparse, and cannot go to standard output: name a file");
-        if let Ok(existing) = path.symlink_metadata() {
-            ensure!(existing.is_file(), "{shown} is not a regular file: export to a file, and copy that");
-            ensure!(overwrite, "{shown} exists: choose another name, or give --overwrite");
-        }
+        check_image_path(path, overwrite)?;
+        crate::moving::warn_of_raw_image(path);
         let path = std::path::absolute(path)?;
         let file =
             tempfile::Builder::new().prefix("basalt-export-").suffix(".partial").tempfile_in(folder(&path));
@@ -74,6 +71,17 @@ impl Sink for Image {
     fn zero(&self, _: Range<u64>) -> Reply<'_, ()> {
         Box::pin(async { Ok(()) })
     }
+}
+
+/// Checks that an image may be written to `path`.
+pub(crate) fn check_image_path(path: &Path, overwrite: bool) -> anyhow::Result<()> {
+    let shown = path.display();
+    ensure!(path != Path::new("-"), "an image is sparse, and cannot go to standard output: name a file");
+    if let Ok(existing) = path.symlink_metadata() {
+        ensure!(existing.is_file(), "{shown} is not a regular file: export to a file, and copy that");
+        ensure!(overwrite, "{shown} exists: choose another name, or give --overwrite");
+    }
+    Ok(())
 }
 
 fn folder(path: &Path) -> &Path {

@@ -49,3 +49,9 @@ kind: StorageClass
 metadata: {name: iscsi}
 provisioner: basalt.storage
 parameters: {transport: iscsi, trashRetention: "0", thin: "true"}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: encrypted}
+provisioner: basalt.storage
+parameters: {attach: fuse, trashRetention: "0", node: node-1, thin: "true", encrypted: "true"}

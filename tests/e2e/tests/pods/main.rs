@@ -13,6 +13,7 @@ mod firewall;
 mod iscsi;
 mod limits;
 mod machines;
+mod moving;
 mod plugin;
 mod replicas;
 mod schedules;
@@ -52,6 +53,8 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("nightly_the_firewall_follows_its_settings", |pods| {
         leaves_nothing(pods, firewall::follows_its_settings)
     }),
+    ("nightly_moving_a_local_volume_survives_kills", |pods| leaves_nothing(pods, moving::a_local_volume)),
+    ("nightly_moving_an_image_survives_kills", |pods| leaves_nothing(pods, moving::an_image)),
     ("nightly_readers_share_a_volume", |pods| leaves_nothing(pods, volumes::read_only_many)),
     ("nightly_schedules_take_snapshots_and_trim", |pods| {
         leaves_nothing(pods, schedules::snapshots_and_trims)

@@ -1,0 +1,123 @@
+//! Kubernetes as a move uses it.
+
+use anyhow::{Context as _, ensure};
+use basalt_crds::{GROUP, Snapshot, Volume};
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
+use serde_json::Value;
+
+use super::driver::Cluster;
+use super::steps::Kind;
+use crate::backup::objects::{Objects, name_of};
+use crate::kubernetes::Kubernetes;
+use crate::settings::Settings;
+
+pub(super) struct Apiserver {
+    pub(super) kubernetes: Kubernetes,
+    /// Namespace of the worker and the claims.
+    pub(super) namespace: String,
+    /// Flags that lead kubectl to the same cluster.
+    pub(super) kubectl_flags: Vec<std::ffi::OsString>,
+    /// Basalt's namespace, which has the records.
+    release: String,
+    is_verbose: bool,
+}
+
+impl Apiserver {
+    /// Connects for a move in `namespace`, or else in Basalt's.
+    pub(super) async fn connect(
+        settings: &Settings,
+        namespace: Option<&str>,
+        is_verbose: bool,
+    ) -> anyhow::Result<Self> {
+        ensure!(
+            settings.uses_kubernetes(),
+            "this command runs a pod: name a cluster with KUBECONFIG; without Kubernetes, connect a host to \
+             the volume and use qemu-img"
+        );
+        let release = settings.release().await?;
+        // A user may take -n for the claim's namespace, where a later run would not find the record.
+        ensure!(
+            !release.pods(None).await?.is_empty(),
+            "Basalt has no pods in namespace {}: install the Helm chart, or leave -n out",
+            release.namespace
+        );
+        Ok(Self {
+            namespace: namespace.unwrap_or(&release.namespace).to_owned(),
+            kubectl_flags: settings.kubernetes.for_kubectl(),
+            kubernetes: release.kubernetes,
+            release: release.namespace,
+            is_verbose,
+        })
+    }
+
+    pub(super) fn objects(&self, kind: Kind) -> Objects {
+        let Self { kubernetes, namespace, release, .. } = self;
+        match kind {
+            Kind::ConfigMap => Objects::of::<ConfigMap>(kubernetes).within(release),
+            Kind::Pod => Objects::of::<Pod>(kubernetes).within(namespace),
+            Kind::PersistentVolumeClaim => Objects::of::<PersistentVolumeClaim>(kubernetes).within(namespace),
+            Kind::PersistentVolume => Objects::of::<PersistentVolume>(kubernetes),
+            Kind::Volume => Objects::of::<Volume>(kubernetes),
+            Kind::Snapshot => Objects::of::<Snapshot>(kubernetes),
+        }
+    }
+
+    /// Returns Basalt's class of this name, or else its default or only class.
+    pub(super) async fn class(&self, name: Option<&str>) -> anyhow::Result<Value> {
+        let all =
+            Objects::of::<StorageClass>(&self.kubernetes).list(&|it| it["provisioner"] == GROUP).await?;
+        crate::backup::choose_class(&all, name).cloned().with_context(|| {
+            format!(
+                "give --class with one of Basalt's classes: {:?}",
+                Vec::from_iter(all.iter().map(name_of))
+            )
+        })
+    }
+
+    fn note(&self, verb: &str, kind: Kind, object: &Value) {
+        if self.is_verbose {
+            eprintln!("{verb} {kind:?} {}", name_of(object));
+        }
+    }
+}
+
+impl Cluster for Apiserver {
+    async fn get(&self, kind: Kind, name: &str) -> anyhow::Result<Value> {
+        Ok(self.objects(kind).get(name).await?.unwrap_or_default())
+    }
+
+    async fn users(&self, claim: &str) -> anyhow::Result<Vec<String>> {
+        let is_user = |pod: &Value| {
+            let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
+            pod["spec"]["nodeName"].is_string()
+                && volumes.any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim)
+        };
+        Ok(self.objects(Kind::Pod).list(&is_user).await?.iter().map(|pod| name_of(pod).to_owned()).collect())
+    }
+
+    async fn create(&self, kind: Kind, manifest: &Value) -> anyhow::Result<()> {
+        let created = self.objects(kind).create(manifest, false).await;
+        // A StatefulSet may have been faster. The next step judges its claim.
+        let may_race = created.is_err() && kind == Kind::PersistentVolumeClaim;
+        if may_race && !self.get(kind, name_of(manifest)).await?.is_null() {
+            return Ok(());
+        }
+        created.map(|_| self.note("created", kind, manifest))
+    }
+
+    async fn patch(&self, kind: Kind, seen: &Value, mut change: Value) -> anyhow::Result<bool> {
+        let version = &seen["metadata"]["resourceVersion"];
+        change["metadata"]["resourceVersion"] = version.clone();
+        let Err(error) = self.objects(kind).merge(seen, change).await else {
+            self.note("changed", kind, seen);
+            return Ok(true);
+        };
+        ensure!(self.get(kind, name_of(seen)).await?["metadata"]["resourceVersion"] != *version, error);
+        Ok(false)
+    }
+
+    async fn delete(&self, kind: Kind, seen: &Value) -> anyhow::Result<()> {
+        self.objects(kind).delete_exactly(seen).await.map(|()| self.note("deleted", kind, seen))
+    }
+}

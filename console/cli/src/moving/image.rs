@@ -1,0 +1,202 @@
+//! Image or device on this machine, which `qemu-nbd` serves to the worker.
+
+use std::fs::{self, File};
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context as _, bail, ensure};
+
+use super::content::Head;
+use super::shell::tool;
+
+/// Time for `qemu-nbd` to start, and to end after its client.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(120);
+const QCOW_MAGIC: &[u8] = b"QFI\xfb";
+/// Signatures of files that would be useless as raw data, with their offsets.
+const OTHER_FORMATS: [(&str, usize, &[u8]); 12] = [
+    ("VMDK", 0, b"KDMV"),
+    ("VMDK", 0, b"# Disk DescriptorFile"),
+    ("VHDX", 0, b"vhdxfile"),
+    ("VHD", 0, b"conectix"),
+    ("VDI", 64, b"\x7f\x10\xda\xbe"),
+    ("QED", 0, b"QED\0"),
+    ("gzip", 0, b"\x1f\x8b\x08"),
+    ("bzip2", 0, b"BZh"),
+    ("xz", 0, b"\xfd7zXZ\0"),
+    ("zstd", 0, b"\x28\xb5\x2f\xfd"),
+    ("zip", 0, b"PK\x03\x04"),
+    ("tar", 257, b"ustar"),
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum ImageFormat {
+    Raw,
+    Qcow2,
+}
+
+#[derive(Debug)]
+pub(super) struct Image {
+    /// Absolute path, so that QEMU takes no part of it for a protocol or a flag.
+    path: PathBuf,
+    format: ImageFormat,
+    /// Size of the content.
+    pub(super) size: u64,
+    /// Open file. For a device, it keeps mounts away.
+    file: File,
+    modified: SystemTime,
+}
+
+impl ImageFormat {
+    pub(super) fn of_name(path: &Path) -> Self {
+        if path.extension().is_some_and(|it| it.eq_ignore_ascii_case("qcow2")) {
+            Self::Qcow2
+        } else {
+            Self::Raw
+        }
+    }
+
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Raw => "raw",
+            Self::Qcow2 => "qcow2",
+        }
+    }
+}
+
+/// Warns if the name of a raw image promises qcow2.
+pub(crate) fn warn_of_raw_image(path: &Path) {
+    if ImageFormat::of_name(path) == ImageFormat::Qcow2 {
+        eprintln!("kubectl-basalt: warning: {} is a raw image, although it is named .qcow2", path.display());
+    }
+}
+
+impl Image {
+    /// Opens a source, and checks it before QEMU follows any name in it.
+    pub(super) fn open(path: &Path, format: Option<ImageFormat>) -> anyhow::Result<Self> {
+        let kind = fs::metadata(path)?.file_type();
+        ensure!(kind.is_file() || kind.is_block_device(), "it is neither a file nor a block device");
+        // O_EXCL fails on a block device that is in use (open(2)).
+        let flags = if kind.is_file() { 0 } else { libc::O_EXCL };
+        let mut file = match File::options().read(true).custom_flags(flags).open(path) {
+            Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
+                bail!("it is in use: unmount it")
+            }
+            opened => opened?,
+        };
+        let head = read_head(&file)?;
+        if let Some((name, ..)) = OTHER_FORMATS.iter().find(|it| format.is_none() && head.has(it.1, it.2)) {
+            bail!("it is a {name} file: unpack it or use `qemu-img convert` first, or give --format raw");
+        }
+        let found = if head.has(0, QCOW_MAGIC) { ImageFormat::Qcow2 } else { ImageFormat::Raw };
+        let (format, path) = (format.unwrap_or(found), std::path::absolute(path)?);
+        let size = match format {
+            ImageFormat::Qcow2 => check_qcow2(&path, &head)?,
+            // QEMU fills the last sector with zeroes.
+            ImageFormat::Raw => file.seek(SeekFrom::End(0))?.next_multiple_of(512),
+        };
+        ensure!(size > 0, "it is empty");
+        if found == ImageFormat::Raw {
+            warn_of_raw_image(&path);
+        }
+        Ok(Self { path, format, size, modified: file.metadata()?.modified()?, file })
+    }
+
+    /// Makes an existing file an image of zeroes.
+    pub(super) fn clear(path: &Path, format: ImageFormat, size: u64) -> anyhow::Result<()> {
+        qemu_img(
+            Command::new("qemu-img").args(["create", "-f", format.as_str()]).arg(path).arg(size.to_string()),
+        )
+    }
+
+    /// Returns the first bytes of the content.
+    pub(super) fn head(&self) -> anyhow::Result<Head> {
+        let copy = tempfile::NamedTempFile::new()?;
+        let mut command = Command::new("qemu-img");
+        command.args(["dd", "-f", self.format.as_str(), "count=1", &format!("bs={}", Head::BYTES)]);
+        for (key, path) in [("if=", &*self.path), ("of=", copy.path())] {
+            command.arg([key.as_ref(), path.as_os_str()].join("".as_ref()));
+        }
+        qemu_img(&mut command)?;
+        read_head(copy.as_file())
+    }
+
+    pub(super) fn check_unchanged(&self) -> anyhow::Result<()> {
+        let is_same = fs::metadata(&self.path)?.modified()? == self.modified;
+        ensure!(
+            is_same,
+            "{} has changed during the copy: stop the program that writes it",
+            self.path.display()
+        );
+        Ok(())
+    }
+
+    /// Serves the image on one connection, which `client` gets. Writes are durable afterwards.
+    pub(super) async fn serve<T>(
+        &self,
+        is_writable: bool,
+        client: impl AsyncFnOnce(OwnedFd) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+        let folder = tempfile::Builder::new().permissions(private).tempdir()?;
+        let (socket, began) = (folder.path().join("nbd"), Instant::now());
+        let mut command = tokio::process::Command::new("qemu-nbd");
+        command.args(["--format", self.format.as_str(), "--socket"]).arg(&socket);
+        command.arg(if is_writable { "--discard=unmap" } else { "--read-only" }).arg(&self.path);
+        let server = command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).spawn();
+        let mut server = server.context("cannot run qemu-nbd")?;
+        let failure = || format!("qemu-nbd has failed on {}", self.path.display());
+        let connection = loop {
+            match UnixStream::connect(&socket) {
+                Ok(connection) => break connection,
+                Err(_) => {
+                    ensure!(server.try_wait()?.is_none() && began.elapsed() < SERVER_TIMEOUT, failure())
+                }
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        };
+        drop(folder);
+        let outcome = client(connection.into()).await?;
+        let ended = tokio::time::timeout(SERVER_TIMEOUT, server.wait()).await.with_context(failure)??;
+        ensure!(ended.success(), failure());
+        if is_writable {
+            self.file.sync_all().with_context(|| format!("cannot write {}", self.path.display()))?;
+        }
+        Ok(outcome)
+    }
+}
+
+/// Returns the size of a sound qcow2 image that stands alone. The offsets are those of "Header" in QEMU's
+/// qcow2 specification.
+fn check_qcow2(path: &Path, head: &Head) -> anyhow::Result<u64> {
+    const REMEDY: &str = "if you trust it, make a plain image with `qemu-img convert`";
+    let version = head.big_endian(4..8);
+    ensure!(head.has(0, QCOW_MAGIC) && matches!(version, 2 | 3), "it is not a qcow2 image");
+    ensure!(head.big_endian(8..16) == 0, "it names a backing file: {REMEDY}");
+    ensure!(version == 2 || head.big_endian(72..80) & 4 == 0, "it names a data file: {REMEDY}");
+    ensure!(head.big_endian(32..36) == 0, "it is encrypted: {REMEDY}");
+    // A truncated image would read as zeroes. Status 3 means only leaked clusters (qemu-img(1), check).
+    let checked = tool(Command::new("qemu-img").args(["check", "-f", "qcow2"]).arg(path))?;
+    ensure!(
+        matches!(checked.status.code(), Some(0 | 3)),
+        "it is damaged, incomplete or in use: {}",
+        String::from_utf8_lossy(&checked.stderr).lines().next().unwrap_or_default()
+    );
+    Ok(head.big_endian(24..32) / 512 * 512)
+}
+
+fn read_head(file: &File) -> anyhow::Result<Head> {
+    let mut bytes = Vec::new();
+    file.take(Head::BYTES as u64).read_to_end(&mut bytes)?;
+    Ok(Head::new(bytes))
+}
+
+fn qemu_img(command: &mut Command) -> anyhow::Result<()> {
+    let output = tool(command)?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
+}

@@ -1,0 +1,120 @@
+//! Copies with `copy.sh`, rsync and QEMU's tools, on files of this machine.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::moving::copy::{LOCAL, Transfer};
+use crate::moving::image::{Image, ImageFormat};
+use crate::moving::shell::{Shell, TOKEN_VARIABLE};
+
+const MIB: u64 = 1 << 20;
+
+fn sh(folder: &Path, script: &str) {
+    let output = Command::new("sh").args(["-ec", script]).current_dir(folder).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
+}
+
+/// Returns a folder that `script` has filled, and a worker in it. It is beside the test's program, because a
+/// tmpfs may lack direct I/O and extended attributes.
+fn worker(script: &str) -> (tempfile::TempDir, Shell) {
+    let folder = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+    sh(folder.path(), script);
+    let words = vec!["-C".into(), folder.path().into(), format!("{TOKEN_VARIABLE}=one").into()];
+    (folder, Shell { program: "env", words, token: "one".to_owned() })
+}
+
+#[tokio::test]
+async fn an_interrupted_import_follows_its_changed_source_and_is_exported_again() {
+    let (folder, shell) = worker(
+        "qemu-img create -f qcow2 './a,b:c' 3M
+         qemu-io -c 'write 0 1100k' -c 'write 3000k 512' './a,b:c'; truncate -s 3M volume",
+    );
+    let image = Image::open(&folder.path().join("a,b:c"), None).unwrap();
+    assert!(image.head().unwrap().has(8_191, b"\xcd"));
+    let first = Transfer { shell: &shell, from: LOCAL, to: "volume", image: Some(&image), resumed: 0 };
+    let killed = first.blocks(image.size, MIB, async |_| anyhow::bail!("killed")).await;
+    assert_eq!(killed.unwrap_err().to_string(), "killed");
+    sh(folder.path(), "qemu-io -c 'write -z 0 64k' './a,b:c'");
+    assert!(image.check_unchanged().is_err());
+    let mut checkpoints = Vec::new();
+    let note = async |at| {
+        checkpoints.push(at / MIB);
+        Ok(())
+    };
+    Transfer { resumed: MIB, ..first }.blocks(image.size, MIB, note).await.unwrap();
+    assert_eq!(checkpoints, [2, 3]);
+
+    for format in [ImageFormat::Raw, ImageFormat::Qcow2] {
+        let path = folder.path().join("out");
+        Image::clear(&path, format, image.size).unwrap();
+        let out = Image::open(&path, Some(format)).unwrap();
+        let export = Transfer { from: "volume", to: LOCAL, image: Some(&out), ..first };
+        export.blocks(out.size, 2 * MIB, async |_| Ok(())).await.unwrap();
+        sh(folder.path(), "qemu-img compare './a,b:c' out; test $(du -k out | cut -f 1) -lt 2000");
+    }
+}
+
+#[tokio::test]
+async fn a_difference_a_silent_end_and_a_foreign_worker_are_errors() {
+    let (_folder, shell) = worker("echo stale >to; truncate -s 1M from to");
+    let silent = Shell { program: "true", words: Vec::new(), token: String::new() };
+    let older = Shell { program: "env", words: shell.words.clone(), token: "older".to_owned() };
+    for (shell, expected) in [(&shell, "differs"), (&silent, "did not complete"), (&older, "taken over")] {
+        let transfer = Transfer { shell, from: "from", to: "to", image: None, resumed: 0 };
+        let error = transfer.blocks(MIB, MIB, async |_| Ok(())).await.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn files_keep_their_metadata_and_each_loss_is_found_and_repaired() {
+    let (folder, shell) = worker(
+        "mkdir from to; cd from; echo data >file; ln file link; ln -s /absent symlink; mkfifo pipe
+         truncate -s 4M sparse; setfacl -m u:77:r file; setfattr -n user.a -v b file",
+    );
+    let first = Transfer { shell: &shell, from: "from", to: "to", image: None, resumed: 0 };
+    first.files(async |_| Ok(())).await.unwrap();
+    for damage in [
+        "echo atad >file; touch -r ../from/file file",
+        "setfacl -x u:77 file",
+        "setfattr -x user.a file",
+        "rm link; cp -a file link; touch -r ../from .",
+        "touch more; touch -r ../from .",
+    ] {
+        let to = folder.path().join("to");
+        sh(&to, "test file -ef link; getfacl -n file | grep -q :77:; getfattr -n user.a file");
+        sh(&to, "test -p pipe; test -L symlink; test $(stat -c %b sparse) -lt 64");
+        let spoil = async |_| {
+            sh(&to, damage);
+            Ok(())
+        };
+        assert!(first.files(spoil).await.expect_err(damage).to_string().contains("differs"));
+        Transfer { resumed: 1, ..first }.files(async |_| Ok(())).await.expect(damage);
+    }
+}
+
+#[test]
+fn images_that_name_other_files_or_are_no_whole_disks_are_refused() {
+    let (folder, _) = worker(
+        "qemu-img create -f qcow2 cut 4M; qemu-img create -f qcow2 -b cut -F qcow2 backed
+         qemu-img create -f qcow2 -o data_file=data split 1M; qemu-io -c 'write 0 2M' cut; truncate -s 1M cut
+         for format in vmdk vdi vpc qed; do qemu-img create -f $format $format 1M; done
+         gzip data; touch empty; mkfifo pipe",
+    );
+    for (name, expected) in [
+        ("backed", "backing file"),
+        ("split", "data file"),
+        ("cut", "incomplete"),
+        ("vmdk", "VMDK"),
+        ("vdi", "VDI"),
+        ("vpc", "VHD"),
+        ("qed", "QED"),
+        ("data.gz", "gzip"),
+        ("empty", "empty"),
+        ("pipe", "neither"),
+    ] {
+        let error = Image::open(&folder.path().join(name), None).unwrap_err().to_string();
+        assert!(error.contains(expected), "{name}: {error}");
+    }
+    assert!(Image::open(&folder.path().join("backed"), Some(ImageFormat::Raw)).is_ok());
+}

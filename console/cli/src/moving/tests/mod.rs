@@ -1,0 +1,5 @@
+//! Tests of moves: the steps against a model of Kubernetes, and the copies with the real tools.
+
+mod copies;
+mod kills;
+mod model;
