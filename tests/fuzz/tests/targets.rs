@@ -45,6 +45,7 @@ stands! {
     auth_exchange = "auth-exchange",
     tls_file = "tls-file",
     tls_identity = "tls-identity",
+    spdk_rpc = "spdk-rpc",
     backup_object = "backup-object",
     vfio_user_queue = "vfio-user-queue",
     vfio_user_message = "vfio-user-message",

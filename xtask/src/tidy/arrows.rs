@@ -28,6 +28,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "core",
             "identity",
             "model",
+            "problems",
             "proto",
             "raft",
             "settings",
@@ -36,7 +37,8 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("client", &["calls", "identity", "model", "proto", "wire"]),
-    ("ui", &["client", "crds", "input", "model", "telemetry"]),
+    ("problems", &["client", "model", "telemetry"]),
+    ("ui", &["client", "crds", "input", "model", "problems", "telemetry"]),
     ("install", &["crds"]),
     ("plan", &["calls", "crds", "model"]),
     (
@@ -69,6 +71,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "kubeconfig",
             "model",
             "plan",
+            "problems",
             "proto",
             "settings",
             "telemetry",
@@ -246,6 +249,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "reactor",
             "replica-wire",
             "scsi",
+            "spdk-rpc",
             "vhost",
         ],
     ),
@@ -284,6 +288,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "replica",
             "scsi",
             "settings",
+            "spdk-rpc",
             "telemetry",
             "vhost",
             "wire",
@@ -315,6 +320,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "nvmf-tcp",
             "nvmf-transport",
             "plan",
+            "problems",
             "proto",
             "reactor",
             "settings",
@@ -485,6 +491,7 @@ pub(super) const PURE: &[&str] = &[
     "reactor",
     "reservation",
     "scsi",
+    "spdk-rpc",
 ];
 pub(super) const KEPT_OUT_OF_PURE: &[&str] = &["async-std", "hyper", "tokio", "tonic"];
 /// Exception: `install` and `plan` use the types of the custom resources, and these depend on the Kubernetes

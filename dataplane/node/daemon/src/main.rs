@@ -7,6 +7,7 @@
 
 mod disks;
 mod files;
+mod guest_server;
 mod metrics;
 mod mover;
 mod node;

@@ -60,7 +60,7 @@ pub enum Event {
 #[derive(Debug)]
 pub struct Request {
     /// Address that the peer has reached.
-    pub local: Option<IpAddr>,
+    pub local: Option<SocketAddr>,
     /// Address of the peer.
     pub peer: Option<IpAddr>,
     /// Private data, possibly padded.

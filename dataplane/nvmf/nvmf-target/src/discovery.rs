@@ -148,6 +148,7 @@ impl fmt::Display for ListenerAddress {
 
 /// The discovery log page for a host that has reached `here`: every subsystem at every listener that it can
 /// reach, and at its referrals. A subsystem whose flag says that this host must use TLS has only TCP entries.
+/// `terms` is `None` for a listener that does not serve a subsystem, and true for one that needs TLS.
 ///
 /// A referral names the subsystem itself, not the other node's discovery service: those would refer to each
 /// other in circles.
@@ -156,33 +157,38 @@ pub(crate) fn page(
     subsystems: &[(Nqn, Vec<Endpoint>, bool)],
     listeners: &[ListenerAddress],
     here: Option<IpAddr>,
+    terms: impl Fn(&Nqn, Endpoint) -> Option<bool>,
 ) -> Vec<u8> {
-    let ports: Vec<Port> = (1..)
+    let ports: Vec<(SocketAddr, Port)> = (1..)
         .zip(listeners)
         .filter_map(|(id, listener)| {
             let (family, host) = listener.told(here)?;
-            Some(Port { id, transport: listener.transport, number: listener.port(), family, host })
+            Some((
+                listener.bind,
+                Port { id, transport: listener.transport, number: listener.port(), family, host },
+            ))
         })
         .collect();
     let mut page = vec![0; size_of::<DiscoveryHeader>()];
     let mut records = 0;
     for (nqn, referrals, needs_tls) in subsystems {
-        let mut add = |port: &Port| {
+        let mut add = |needs_tls: bool, port: &Port| {
             if !needs_tls || port.transport == TransportKind::Tcp {
-                page.extend_from_slice(entry(nqn, port, *needs_tls).as_bytes());
+                page.extend_from_slice(entry(nqn, port, needs_tls).as_bytes());
                 records += 1;
             }
         };
-        ports.iter().for_each(&mut add);
+        for (address, port) in &ports {
+            if let Some(is_secure) = terms(nqn, Endpoint { transport: port.transport, address: *address }) {
+                add(*needs_tls || is_secure, port);
+            }
+        }
         for (id, &Endpoint { transport, address }) in (FIRST_REFERRAL_PORT..=u16::MAX).zip(referrals) {
             let host = address.ip();
-            add(&Port {
-                id,
-                transport,
-                number: address.port(),
-                family: family(host),
-                host: host.to_string(),
-            });
+            add(
+                *needs_tls,
+                &Port { id, transport, number: address.port(), family: family(host), host: host.to_string() },
+            );
         }
     }
     let mut header: DiscoveryHeader = zeroed();
@@ -238,7 +244,7 @@ mod tests {
         let nqn = Nqn::new("nqn.2026-01.io.basalt:a").unwrap();
         let first = ListenerAddress::new("127.0.0.1:4420".parse().unwrap());
         let second = ListenerAddress::advertised("[::]:4421".parse().unwrap(), "node-1", 4500).unwrap();
-        let page = page(7, &[(nqn, Vec::new(), false)], &[first, second], None);
+        let page = page(7, &[(nqn, Vec::new(), false)], &[first, second], None, |_, _| Some(false));
         assert_eq!(page.len(), 3 * 1024);
         assert_eq!((page[0], page[8]), (7, 2));
         let entry = &page[1024..2048];
@@ -256,7 +262,13 @@ mod tests {
         let nqn = Nqn::new("nqn.2026-01.io.basalt:a").unwrap();
         let tcp = ListenerAddress::new("192.0.2.1:4420".parse().unwrap());
         let referrals = vec!["rdma://192.0.2.2:4420".parse().unwrap()];
-        let page = page(1, &[(nqn, referrals, false)], &[tcp.clone(), tcp.over(TransportKind::Rdma)], None);
+        let page = page(
+            1,
+            &[(nqn, referrals, false)],
+            &[tcp.clone(), tcp.over(TransportKind::Rdma)],
+            None,
+            |_, _| Some(false),
+        );
         let told: Vec<_> = page[1024..].chunks(1024).map(|e| [e[0], e[768], e[769], e[770]]).collect();
         assert_eq!(told, [[3, 0, 0, 0], [1; 4], [1; 4]]);
     }
@@ -265,7 +277,13 @@ mod tests {
     fn a_host_that_must_use_tls_is_told_so_and_gets_no_rdma_entry() {
         let nqn = Nqn::new("nqn.2026-01.io.basalt:a").unwrap();
         let tcp = ListenerAddress::new("192.0.2.1:4420".parse().unwrap());
-        let page = page(1, &[(nqn, Vec::new(), true)], &[tcp.clone().over(TransportKind::Rdma), tcp], None);
+        let page = page(
+            1,
+            &[(nqn, Vec::new(), true)],
+            &[tcp.clone().over(TransportKind::Rdma), tcp],
+            None,
+            |_, _| Some(false),
+        );
         assert_eq!((page.len(), page[8]), (2048, 1));
         assert_eq!([page[1024], page[1024 + 3], page[1024 + 768]], [3, 0b101, 2]);
     }
@@ -273,7 +291,8 @@ mod tests {
     /// Families, addresses and ports of the entries for a host that has reached `here`.
     fn told(listeners: &[ListenerAddress], here: &str) -> Vec<(u8, String, String)> {
         let nqn = Nqn::new("nqn.2026-01.io.basalt:a").unwrap();
-        let page = page(1, &[(nqn, Vec::new(), false)], listeners, Some(here.parse().unwrap()));
+        let page =
+            page(1, &[(nqn, Vec::new(), false)], listeners, Some(here.parse().unwrap()), |_, _| Some(false));
         let (header, entries) = page.split_at(1024);
         assert_eq!(usize::from(header[8]), entries.len() / 1024);
         let text = |field: &[u8]| String::from_utf8_lossy(field).trim_end().to_owned();

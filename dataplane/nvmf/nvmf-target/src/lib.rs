@@ -45,5 +45,5 @@ pub use namespace::{Namespace, NamespaceIdentity, Nsid};
 pub use queue::{Activity, ConnectError, Queue, Refusal};
 pub use reply::{Reply, Step};
 pub use reservation::GuestDevice;
-pub use subsystem::{NAMESPACES_MAX, Subsystem, SubsystemConfig, SubsystemError};
+pub use subsystem::{NAMESPACES_MAX, Subsystem, SubsystemConfig, SubsystemError, SubsystemListener};
 pub use target::{NewNamespace, Target, TargetError, TargetOptions};

@@ -4,7 +4,7 @@ mod authenticate;
 mod connect;
 mod secure_channel;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
@@ -16,7 +16,7 @@ use basalt_nvme_wire::fabrics::{self, ConnectData};
 use basalt_nvme_wire::opcode::{Admin, Io};
 use basalt_nvme_wire::{Sgl, Sqe, Status};
 use basalt_nvmf_auth::AuthCommand;
-use basalt_nvmf_transport::{CommandId, ControllerId, QueueId, TransportLimits};
+use basalt_nvmf_transport::{CommandId, ControllerId, Endpoint, QueueId, TransportLimits};
 use basalt_reactor::Handle;
 
 use self::authenticate::Authenticator;
@@ -121,8 +121,6 @@ impl Drop for IoQueue {
 pub struct Queue {
     target: Arc<Target>,
     limits: TransportLimits,
-    /// The address of this machine that the host has reached.
-    here: Option<IpAddr>,
     /// The address of the host.
     peer: Option<IpAddr>,
     waker: Option<Waker>,
@@ -151,7 +149,6 @@ impl Queue {
         Self {
             target,
             limits,
-            here: None,
             peer: None,
             waker: None,
             is_for_links: false,
@@ -167,10 +164,10 @@ impl Queue {
     }
 
     /// Notes that the host has reached this machine at `here`: where discovery sends it for what listens on
-    /// all addresses.
+    /// all addresses. Without it, a subsystem that has listeners of its own refuses the host.
     #[must_use]
-    pub fn reached_at(mut self, here: Option<IpAddr>) -> Self {
-        self.here = here;
+    pub fn reached_at(mut self, here: Option<SocketAddr>) -> Self {
+        self.channel.reached = here.map(|address| Endpoint { transport: self.limits.kind, address });
         self
     }
 

@@ -1,5 +1,6 @@
 //! NVM subsystem: a name, its namespaces, the hosts that may connect, and the controllers of those that have.
 
+mod listeners;
 mod logins;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use basalt_nvmf_transport::{
 };
 use basalt_reservation::StoreError;
 
+pub use self::listeners::SubsystemListener;
 use self::logins::{Login, TlsLogin};
 use crate::abort::AbortInbox;
 use crate::access::{AllowedHosts, HostRule};
@@ -114,6 +116,8 @@ struct State {
     refused: Option<Nqn>,
     /// Addresses at which other nodes serve the subsystem.
     referrals: Vec<Endpoint>,
+    /// `None` stands for all listeners of the target.
+    listeners: Option<Vec<SubsystemListener>>,
 }
 
 impl State {
@@ -139,6 +143,7 @@ impl Subsystem {
             ended: false,
             refused: None,
             referrals: Vec::new(),
+            listeners: None,
         };
         Self {
             config,
@@ -195,6 +200,15 @@ impl Subsystem {
     /// The hosts that have controllers here, one entry per controller.
     pub fn hosts(&self) -> Vec<HostIdentity> {
         self.state().controllers.values().map(|link| link.association.host.clone()).collect()
+    }
+
+    /// Each controller with its host and its number of I/O queues.
+    pub fn associations(&self) -> Vec<(ControllerId, HostIdentity, usize)> {
+        let links: Vec<_> = self.state().controllers.values().cloned().collect();
+        links
+            .iter()
+            .map(|link| (link.id, link.association.host.clone(), self.inboxes_of(link).len()))
+            .collect()
     }
 
     /// Hosts whose controllers have all missed their keep alive timeout, or a probe.

@@ -181,7 +181,7 @@ impl Target {
         self.changes.note();
     }
 
-    fn changed_discovery(&self) {
+    pub(crate) fn changed_discovery(&self) {
         self.state().discovery_generation += 1;
         self.changed();
     }
@@ -277,8 +277,9 @@ impl Target {
             return Err(TargetError::SubsystemExists(nqn));
         }
         let alike = |other: &&Arc<Subsystem>| other.handler().is_some() == subsystem.handler().is_some();
-        if state.subsystems.values().filter(alike).count() >= self.options.subsystems_max {
-            return Err(TargetError::SubsystemLimit(self.options.subsystems_max));
+        let max = self.options.subsystems_max;
+        if state.subsystems.len() >= max && state.subsystems.values().filter(alike).count() >= max {
+            return Err(TargetError::SubsystemLimit(max));
         }
         // A deleted volume may be restored.
         state.deleted.retain(|deleted| *deleted != nqn);
@@ -556,7 +557,7 @@ impl Target {
         self.state().listeners.clone()
     }
 
-    fn existing(&self, nqn: &Nqn) -> Result<Arc<Subsystem>, TargetError> {
+    pub(crate) fn existing(&self, nqn: &Nqn) -> Result<Arc<Subsystem>, TargetError> {
         self.subsystem(nqn.as_str()).ok_or_else(|| TargetError::NoSubsystem(nqn.clone()))
     }
 
@@ -576,7 +577,8 @@ impl Target {
             .filter(|one| one.allows_address(host, peer))
             .map(|one| (one.config().nqn.clone(), one.referrals(), one.tls_keys(host).is_some()))
             .collect();
-        crate::discovery::page(state.discovery_generation, &visible, &state.listeners, here)
+        let terms = |nqn: &Nqn, at| state.subsystems.get(nqn)?.check_listener(Some(at)).ok();
+        crate::discovery::page(state.discovery_generation, &visible, &state.listeners, here, terms)
     }
 }
 

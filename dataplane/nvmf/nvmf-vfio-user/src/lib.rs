@@ -23,6 +23,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use basalt_bdev::BlockDevice;
+use basalt_nvmf_transport::Nqn;
 use basalt_reactor::Handle;
 pub use basalt_vmm::{ListenError, SocketStatus, WriteData};
 use basalt_vmm::{ServerHandle, SocketFile};
@@ -39,10 +40,12 @@ const PAGE_BYTES: usize = 4096;
 pub struct NvmeOptions {
     /// Serial number. The guest sees its first 20 bytes.
     pub serial: String,
-    /// UUID of the namespace, big-endian. The subsystem is named after it.
+    /// UUID of the namespace, big-endian.
     pub uuid: [u8; 16],
     /// NGUID of the namespace, big-endian.
     pub nguid: [u8; 16],
+    /// NQN and model number. Without them the subsystem is named after the UUID.
+    pub names: Option<(Nqn, String)>,
     /// Memory of write data.
     pub write_data: WriteData,
 }

@@ -116,6 +116,7 @@ impl fmt::Debug for Credential {
 pub struct Chap {
     initiator: Credential,
     target: Option<Credential>,
+    requires_mutual: bool,
 }
 
 impl Chap {
@@ -128,7 +129,13 @@ impl Chap {
         if target.as_ref().is_some_and(|target| target.secret == initiator.secret) {
             return Err(CredentialError::SameSecret);
         }
-        Ok(Self { initiator, target })
+        Ok(Self { initiator, target, requires_mutual: false })
+    }
+
+    /// With `requires_mutual`, an initiator that does not ask for the target's proof is refused.
+    #[must_use]
+    pub fn requiring_mutual(self, requires_mutual: bool) -> Self {
+        Self { requires_mutual, ..self }
     }
 
     /// Credential that initiators must know.
@@ -195,6 +202,7 @@ impl Challenge {
             return Err(Refusal::ChapCredential);
         }
         let (identifier, challenge) = match (pairs.get("CHAP_I"), pairs.get("CHAP_C")) {
+            (None, None) if chap.requires_mutual => return Err(Refusal::ChapOneWay),
             (None, None) => return Ok(()),
             (identifier, challenge) => (
                 identifier.and_then(text::number).and_then(|number| u8::try_from(number).ok()),

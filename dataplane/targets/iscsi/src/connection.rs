@@ -13,6 +13,7 @@ use basalt_stream::{RECEIVE_BYTES, ReceiveMemory};
 
 use self::liveness::Liveness;
 use crate::discovery::{Asker, Exchange};
+use crate::grants::Route;
 use crate::log::Event;
 use crate::login::Login;
 use crate::name::Iqn;
@@ -329,12 +330,10 @@ impl Connection {
         }
         let unknown = if context.options.awaits_targets { Refusal::Unavailable } else { Refusal::NotFound };
         let [isid @ .., _, _] = request.lun();
-        let outcome = login.step(request, data, &context.targets, unknown).and_then(|answer| {
-            let session = if answer.is_last() {
-                Session::open(login, self.peer, isid, self.token, context)?
-            } else {
-                None
-            };
+        let route = Route { portal: self.socket.local_address().ok(), peer: self.peer };
+        let outcome = login.step(request, data, &context.targets, route, unknown).and_then(|answer| {
+            let session =
+                if answer.is_last() { Session::open(login, route, isid, self.token, context)? } else { None };
             Ok((answer, session))
         });
         let response =

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use crate::grants::Route;
 use crate::name::Iqn;
 use crate::pdu::{Field, Header, NO_TAG, flag, opcode};
 use crate::refusal::Violation;
@@ -112,8 +113,14 @@ fn describe(target: &Target, asker: Asker<'_>, answer: &mut Vec<u8>) {
     if !target.allows(asker.initiator) || !target.allows_address(asker.initiator, asker.peer) {
         return;
     }
+    let group = |portal| target.portal_group(asker.initiator, Route { portal, peer: asker.peer });
+    let addresses = asker.targets.addresses(asker.here).into_iter();
+    let mut own = addresses.filter_map(|(bound, told)| Some((told, group(Some(bound))?))).peekable();
+    // A target without grants is listed even if it has no portal here.
+    if own.peek().is_none() && group(None).is_none() {
+        return;
+    }
     text::append(answer, "TargetName", target.name());
-    let own = asker.targets.addresses(asker.here).into_iter().map(|address| (address, target.portal_group()));
     for (address, group) in own.chain(target.referrals().iter().map(|portal| (portal.address, portal.group)))
     {
         text::append(answer, "TargetAddress", format_args!("{address},{group}"));

@@ -10,6 +10,7 @@
 mod chap;
 mod connection;
 mod discovery;
+mod grants;
 #[cfg(feature = "testing")]
 pub mod initiator;
 mod log;
@@ -29,8 +30,10 @@ mod text;
 mod worker;
 
 pub use chap::{Chap, Credential, CredentialError};
+pub use grants::{Grant, Netmask};
 pub use name::{Iqn, IqnError};
 pub use portals::{Options, Portals};
+pub use sender::WINDOW;
 pub use stats::Stats;
-pub use target::{Access, InitiatorRule, Initiators, Portal, Target, TargetConfig};
+pub use target::{Access, InitiatorRule, Initiators, Portal, SessionInfo, Target, TargetConfig};
 pub use targets::{TargetError, Targets};

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::chap::{Challenge, Chap};
+use crate::grants::Route;
 use crate::name::Iqn;
 use crate::parameters::{LOGIN_SEGMENT_BYTES_MAX, Parameters, SEGMENT_BYTES_MAX};
 use crate::pdu::{Header, flag};
@@ -76,6 +77,7 @@ impl Login {
         request: &Header,
         data: &[u8],
         targets: &Targets,
+        route: Route,
         unknown: Refusal,
     ) -> Result<Answer, Refusal> {
         let next = self.check(request)?;
@@ -91,7 +93,7 @@ impl Login {
         let pairs =
             Pairs::parse(&text).ok_or(Refusal::Malformed("its text is not key=value pairs in UTF-8"))?;
         if self.initiator.is_none() {
-            self.identify(&pairs, targets, unknown, &mut answer.text)?;
+            self.identify(&pairs, targets, route, unknown, &mut answer.text)?;
         }
         self.borrow_chap(&pairs, targets);
         self.authenticate(&pairs, next.is_some(), &mut answer.text)?;
@@ -151,6 +153,7 @@ impl Login {
         &mut self,
         pairs: &Pairs<'_>,
         targets: &Targets,
+        route: Route,
         unknown: Refusal,
         answer: &mut Vec<u8>,
     ) -> Result<(), Refusal> {
@@ -168,8 +171,9 @@ impl Login {
         let target = targets
             .get(name)
             .ok_or_else(|| if targets.is_deleted(name) { Refusal::Deleted } else { unknown })?;
+        let group = target.portal_group(initiator, route).ok_or(Refusal::NotGranted)?;
         self.chap = target.chap_for(initiator)?;
-        text::append(answer, "TargetPortalGroupTag", target.portal_group());
+        text::append(answer, "TargetPortalGroupTag", group);
         self.target = Some(target);
         Ok(())
     }

@@ -21,6 +21,8 @@ pub(crate) enum Refusal {
     Deleted,
     #[error("the target does not allow this initiator")]
     NotAllowed,
+    #[error("no initiator group of the target allows this name and address at this portal")]
+    NotGranted,
     #[error(
         "its name is attached to a node that has not announced this address for iSCSI: if it is that node, \
          behind a NAT, annotate its Node with basalt.storage/nat-addresses"
@@ -40,6 +42,8 @@ pub(crate) enum Refusal {
     ChapCredential,
     #[error("the initiator asks for mutual CHAP, and the target has no credential of its own")]
     ChapNotMutual,
+    #[error("the target requires mutual CHAP, and the initiator does not ask for it")]
+    ChapOneWay,
     #[error("the system did not provide random bytes for a CHAP challenge")]
     NoRandomness,
 }
@@ -58,8 +62,9 @@ impl Refusal {
             | Self::ChapAlgorithm
             | Self::ChapSequence
             | Self::ChapCredential
+            | Self::ChapOneWay
             | Self::ChapNotMutual => 0x0201,
-            Self::NotAllowed => 0x0202,
+            Self::NotAllowed | Self::NotGranted => 0x0202,
             Self::NotFound => 0x0203,
             Self::Deleted => 0x0204,
             Self::Version => 0x0205,

@@ -10,7 +10,7 @@ use crate::pdu::{Field, Header, NO_TAG, flag, opcode, padding};
 use crate::refusal::Violation;
 
 /// Commands that a session may have at a time.
-pub(crate) const WINDOW: u32 = 256;
+pub const WINDOW: u32 = 256;
 /// Chunks of output beyond which no more requests are taken: an initiator that does not read gets no more
 /// service.
 const CONGESTED_CHUNKS: usize = 1024;

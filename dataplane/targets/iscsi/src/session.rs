@@ -9,7 +9,6 @@ mod management;
 mod task;
 
 use std::collections::VecDeque;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use slab::Slab;
 
 use self::limits::Limits;
 use self::task::{Sequence, State, Task};
+use crate::grants::Route;
 use crate::login::Login;
 use crate::pdu::{Field, Header, NO_TAG, flag, opcode};
 use crate::refusal::{Refusal, Violation};
@@ -82,7 +82,7 @@ impl Session {
     /// Opens the session of a login that has ended well; `None` for discovery.
     pub(crate) fn open(
         login: &Login,
-        peer: Option<IpAddr>,
+        route: Route,
         isid: [u8; 6],
         token: u64,
         context: &mut Context,
@@ -90,7 +90,7 @@ impl Session {
         let (Some(target), Some(initiator)) = (&login.target, &login.initiator) else { return Ok(None) };
         let isid = isid.into_iter().fold(0, |number, byte| number << 8 | u64::from(byte));
         let (nexus, presence) =
-            target.open(initiator, peer, isid, login.chap.as_ref(), &mut context.engine, token)?;
+            target.open(initiator, route, isid, login.chap.as_ref(), &mut context.engine, token)?;
         tracing::debug!(%initiator, volume = %target.name(), isid, "iSCSI session started");
         Ok(Some(Self {
             target: Arc::clone(target),
@@ -364,7 +364,7 @@ impl Session {
                     _ => {}
                 }
                 if let Some(limits) = &mut self.limits {
-                    limits.charge_data(&cdb, &data);
+                    limits.charge_data(lun, &cdb, &data);
                 }
                 context.engine.data_out(task, data);
             }
@@ -425,7 +425,7 @@ impl Session {
                 self.parked_bytes -= task.buffer.len();
                 self.started -= 1;
                 if let Some(limits) = &mut self.limits {
-                    limits.throttle.remove(&|waiting| waiting == slot);
+                    limits.remove(&|waiting| waiting == slot);
                 }
             }
             State::Receiving | State::Running => self.started -= 1,

@@ -9,6 +9,7 @@ use basalt_bdev::Capabilities;
 use basalt_scsi::{Engine, HostId, LogicalUnit, Lun, NexusId};
 
 use crate::chap::{Chap, Credential};
+use crate::grants::{Grant, Route, granted_group};
 use crate::name::Iqn;
 use crate::refusal::Refusal;
 use crate::targets::TargetError;
@@ -39,6 +40,8 @@ pub struct Access {
     pub own_chap: BTreeMap<Iqn, Chap>,
     /// Initiators that may log in only from these addresses. Only a change to none ends a session.
     pub addresses: BTreeMap<Iqn, BTreeSet<IpAddr>>,
+    /// Grants, of which a login needs one as well. `None` stands for every portal and address.
+    pub grants: Option<Vec<Grant>>,
 }
 
 /// Initiators that a target allows.
@@ -83,6 +86,10 @@ impl Access {
         self.chap(initiator).map(Chap::initiator)
     }
 
+    fn is_granted(&self, initiator: &Iqn, route: Route) -> bool {
+        self.grants.as_ref().is_none_or(|grants| granted_group(grants, initiator, route).is_some())
+    }
+
     fn allows_address(&self, initiator: &Iqn, peer: Option<IpAddr>) -> bool {
         let is_among = |own: &BTreeSet<_>| peer.is_some_and(|peer| own.contains(&peer.to_canonical()));
         self.addresses.get(initiator).is_none_or(is_among)
@@ -98,6 +105,17 @@ pub struct Portal {
     pub group: u16,
 }
 
+/// A session, for lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SessionInfo {
+    /// TSIH.
+    pub handle: u16,
+    /// Address that the initiator has reached.
+    pub portal: Option<SocketAddr>,
+    /// Address of the initiator.
+    pub peer: Option<IpAddr>,
+}
+
 /// An iSCSI target. Shared between reactors; its lock is taken for logins and changes, never for I/O.
 #[derive(Debug)]
 pub struct Target {
@@ -105,7 +123,7 @@ pub struct Target {
     portal_group: u16,
     scsi: Arc<basalt_scsi::Target>,
     /// Set if all disks lend their memory to reads, and take a write's data in at once.
-    lends: bool,
+    lends: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -124,6 +142,7 @@ struct State {
 pub(crate) struct Presence {
     initiator: Iqn,
     isid: u64,
+    route: Route,
     /// TSIH: unique among the target's sessions, and not zero.
     pub(crate) handle: u16,
     pub(crate) is_read_only: bool,
@@ -144,12 +163,29 @@ impl Presence {
 impl Target {
     pub(crate) fn new(config: TargetConfig, access: Access) -> Result<Self, TargetError> {
         let TargetConfig { name, disks, portal_group } = config;
-        let lends = disks.iter().all(|disk| disk.device().info().capabilities().contains(Capabilities::LEND));
-        let (scsi, count) = (basalt_scsi::Target::new(), disks.len());
+        let (state, count) = (Mutex::new(State { access, ..State::default() }), disks.len());
+        let target = Self { name, portal_group, scsi: basalt_scsi::Target::new(), lends: true.into(), state };
         for (disk, lun) in disks.into_iter().zip(0..) {
-            scsi.add_unit(Lun(lun), disk).map_err(|_| TargetError::TooManyDisks(count))?;
+            target.add_disk(Lun(lun), disk).map_err(|_| TargetError::TooManyDisks(count))?;
         }
-        Ok(Self { name, portal_group, scsi, lends, state: Mutex::new(State { access, ..State::default() }) })
+        Ok(target)
+    }
+
+    /// Adds a disk. Sessions end, because each has the throttles of the disks that it found at its login.
+    ///
+    /// # Errors
+    /// The reason why the LUN cannot be used.
+    pub fn add_disk(&self, lun: Lun, disk: Arc<LogicalUnit>) -> Result<(), basalt_scsi::TargetError> {
+        let lends = disk.device().info().capabilities().contains(Capabilities::LEND);
+        self.lends.fetch_and(lends, Ordering::AcqRel);
+        self.scsi.add_unit(lun, disk).map(|()| self.end_sessions())
+    }
+
+    /// Removes a disk. Sessions end, as for [`Target::add_disk`].
+    pub fn remove_disk(&self, lun: Lun) {
+        if self.scsi.remove_unit(lun).is_some() {
+            self.end_sessions();
+        }
     }
 
     /// The name.
@@ -177,6 +213,10 @@ impl Target {
                     || new.addresses.get(&name).is_some_and(BTreeSet::is_empty)
             };
             self.scsi.end_nexuses(|initiator| Iqn::new(&initiator.name).map_or(true, has_changed));
+            for lost in state.sessions().filter(|session| !new.is_granted(&session.initiator, session.route))
+            {
+                self.scsi.end_nexuses(|one| one.port == lost.isid && one.name == lost.initiator.as_str());
+            }
         }
     }
 
@@ -195,6 +235,16 @@ impl Target {
     #[must_use]
     pub fn initiators(&self) -> Vec<Iqn> {
         self.state().sessions().map(|session| session.initiator.clone()).collect()
+    }
+
+    /// All sessions.
+    #[must_use]
+    pub fn sessions(&self) -> Vec<SessionInfo> {
+        let describe = |session: Arc<Presence>| {
+            let Route { portal, peer } = session.route;
+            SessionInfo { handle: session.handle, portal, peer }
+        };
+        self.state().sessions().map(describe).collect()
     }
 
     /// Pings all sessions.
@@ -234,12 +284,18 @@ impl Target {
         })
     }
 
-    pub(crate) fn portal_group(&self) -> u16 {
-        self.portal_group
+    pub(crate) fn disks(&self) -> Vec<(Lun, Arc<LogicalUnit>)> {
+        self.scsi.units()
+    }
+
+    /// Tag of the portal group on `route`; `None` if the initiator has no grant there.
+    pub(crate) fn portal_group(&self, initiator: &Iqn, route: Route) -> Option<u16> {
+        let grants = &self.state().access.grants;
+        grants.as_ref().map_or(Some(self.portal_group), |grants| granted_group(grants, initiator, route))
     }
 
     pub(crate) fn lends(&self) -> bool {
-        self.lends
+        self.lends.load(Ordering::Acquire)
     }
 
     pub(crate) fn referrals(&self) -> Vec<Portal> {
@@ -269,7 +325,7 @@ impl Target {
     pub(crate) fn open(
         &self,
         initiator: &Iqn,
-        peer: Option<IpAddr>,
+        route: Route,
         isid: u64,
         chap: Option<&Chap>,
         engine: &mut Engine,
@@ -277,7 +333,10 @@ impl Target {
     ) -> Result<(NexusId, Arc<Presence>), Refusal> {
         let mut state = self.state();
         let InitiatorRule { host_id, read_only, write_through } = state.check(initiator)?;
-        if !state.access.allows_address(initiator, peer) {
+        if !state.access.is_granted(initiator, route) {
+            return Err(Refusal::NotGranted);
+        }
+        if !state.access.allows_address(initiator, route.peer) {
             return Err(Refusal::OtherAddress);
         }
         if state.access.credential(initiator) != chap.map(Chap::initiator) {
@@ -293,6 +352,7 @@ impl Target {
         let presence = Arc::new(Presence {
             initiator: initiator.clone(),
             isid,
+            route,
             handle: state.next_handle(),
             is_read_only: read_only,
             is_probed,

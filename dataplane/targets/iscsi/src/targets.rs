@@ -127,14 +127,14 @@ impl Targets {
         };
     }
 
-    /// Addresses of this node for an initiator that has reached `here`, which stands in for a wildcard.
-    pub(crate) fn addresses(&self, here: Option<IpAddr>) -> Vec<SocketAddr> {
+    /// Bound and told addresses for an initiator that has reached `here`, which stands in for a wildcard.
+    pub(crate) fn addresses(&self, here: Option<IpAddr>) -> Vec<(SocketAddr, SocketAddr)> {
         let reachable = |address: &SocketAddr| match here {
             _ if !address.ip().is_unspecified() => Some(*address),
             Some(here) if here.is_ipv4() || address.is_ipv6() => Some(SocketAddr::new(here, address.port())),
             _ => None,
         };
-        self.state().addresses.values().filter_map(reachable).collect()
+        self.state().addresses.iter().filter_map(|(bound, told)| Some((*bound, reachable(told)?))).collect()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -6,6 +6,7 @@ mod controller;
 mod host;
 pub(crate) mod iscsi;
 pub(crate) mod scsi;
+mod spdk_rpc;
 pub(crate) mod tls;
 pub(crate) mod vfio_user;
 pub(crate) mod vhost;
@@ -71,6 +72,12 @@ pub const ALL: &[Target] = &[
     },
     Target { name: "tls-file", what: "a host's file with its TLS keys", cases: 200_000, run: tls::file },
     Target { name: "tls-identity", what: "identities of TLS keys", cases: 100_000, run: tls::identity },
+    Target {
+        name: "spdk-rpc",
+        what: "JSON-RPC and saved configurations",
+        cases: 100_000,
+        run: spdk_rpc::run,
+    },
     Target { name: "backup-object", what: "objects in a backup target", cases: 2_000, run: backup::object },
     Target {
         name: "vfio-user-queue",

@@ -14,6 +14,7 @@ use basalt_reactor::Handle;
 use basalt_scsi::{AccessState, Identity, LogicalUnit, Lun, Reservations, Target, UnitConfig};
 use basalt_vhost::{BlockOptions, BlockServer, ScsiOptions, ScsiServer, WriteData};
 
+use crate::guest_server::Server;
 use crate::metrics::device_meters::DeviceMeters;
 
 /// Folder with one socket for each volume.
@@ -26,12 +27,6 @@ struct Listening {
     volume: VolumeId,
     path: PathBuf,
     server: Server,
-}
-
-enum Server {
-    Block(BlockServer),
-    Scsi(ScsiServer),
-    Nvme(NvmeServer),
 }
 
 impl SocketServer for SocketFolder {
@@ -71,9 +66,12 @@ impl Server {
         // A volume's NGUID is its UUID (docs/reference/volume-identity.md).
         let (serial, uuid) = (socket.serial.clone(), socket.uuid);
         Ok(match socket.protocol {
-            SocketProtocol::VhostBlk => {
-                Self::Block(BlockServer::listen(handle, path, device, BlockOptions { serial, write_data })?)
-            }
+            SocketProtocol::VhostBlk => Self::Block(BlockServer::listen(
+                handle,
+                path,
+                device,
+                BlockOptions { serial, read_only: false, write_data },
+            )?),
             SocketProtocol::VhostScsi => {
                 let unit = LogicalUnit::proxy(UnitConfig {
                     identity: Identity { uuid, serial, model: MODEL.to_owned() },
@@ -88,7 +86,7 @@ impl Server {
                 Self::Scsi(ScsiServer::listen(handle, path, target, options)?)
             }
             SocketProtocol::VfioUser => {
-                let options = NvmeOptions { serial, uuid, nguid: uuid, write_data };
+                let options = NvmeOptions { serial, uuid, nguid: uuid, names: None, write_data };
                 Self::Nvme(NvmeServer::listen(handle, path, device, options)?)
             }
         })
@@ -106,11 +104,7 @@ fn unusable(folder: &Path, error: impl Into<anyhow::Error>) -> Problem {
 
 impl OpenSocket for Listening {
     fn report(&self) -> SocketReport {
-        let status = match &self.server {
-            Server::Block(server) => server.status(),
-            Server::Scsi(server) => server.status(),
-            Server::Nvme(server) => server.status(),
-        };
+        let status = self.server.status();
         SocketReport {
             volume: self.volume,
             path: Some(self.path.display().to_string()),
@@ -120,10 +114,6 @@ impl OpenSocket for Listening {
     }
 
     fn close(self: Box<Self>) -> LocalFuture<()> {
-        match self.server {
-            Server::Block(server) => Box::pin(server.close()),
-            Server::Scsi(server) => Box::pin(server.close()),
-            Server::Nvme(server) => Box::pin(server.close()),
-        }
+        self.server.close()
     }
 }

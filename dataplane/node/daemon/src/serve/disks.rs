@@ -29,6 +29,8 @@ pub(super) const MODEL: &str = "Basalt";
 /// A device that is served.
 #[derive(Clone)]
 pub(super) struct Disk {
+    /// Name for JSON-RPC.
+    pub(super) name: String,
     pub(super) device: Arc<dyn BlockDevice>,
     /// The device for frontends without reservation commands. It obeys the reservation of `unit`.
     pub(super) for_guests: Arc<dyn BlockDevice>,
@@ -107,7 +109,7 @@ impl Disks {
             port_group: 1,
             access: AccessState::Optimized,
         });
-        Ok(Disk { device, for_guests, uuid, file, unit })
+        Ok(Disk { name: format!("Device{number}"), device, for_guests, uuid, file, unit })
     }
 
     async fn with_cache(

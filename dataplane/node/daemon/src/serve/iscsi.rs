@@ -2,15 +2,13 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use basalt_iscsi::{
-    Access, Chap, Credential, InitiatorRule, Initiators, Iqn, Portals, TargetConfig, Targets,
-};
-use basalt_reactor::{Handle, Remote};
+use basalt_iscsi::{Access, Chap, Credential, InitiatorRule, Initiators, Iqn};
 
-use super::disks::Disk;
+use super::targets::exports::Export;
+use super::targets::iscsi::Iscsi;
 
 /// Bytes that are read of a CHAP file: more than name and secret can have.
 const CHAP_FILE_BYTES_MAX: u64 = 4096;
@@ -57,13 +55,6 @@ pub(super) struct Options {
     target_chap: Option<PathBuf>,
 }
 
-/// The target, once it listens.
-pub(super) struct Served {
-    pub(super) targets: Arc<Targets>,
-    /// Addresses whose ports were left open, with the ports that were bound.
-    pub(super) chosen: Vec<SocketAddr>,
-}
-
 impl Options {
     /// Checks the flags and reads the credentials, before a file is created. Remote initiators must be
     /// allowed explicitly.
@@ -104,45 +95,19 @@ impl Options {
         !self.portals.is_empty() && self.chap.is_none()
     }
 
-    /// Serves the disks on all reactors, if there is a portal.
+    /// Serves the disks, if there is a portal. Returns the bound addresses whose ports were left open.
     pub(super) fn listen(
         &self,
         access: Access,
-        disks: &[Disk],
-        reactors: &[Remote],
-    ) -> anyhow::Result<Option<Served>> {
-        let (Some(name), Some((first, siblings))) = (&self.iqn, reactors.split_first()) else {
-            return Ok(None);
-        };
-        let (targets, disks) = (Targets::new(), disks.iter().map(|disk| Arc::clone(&disk.unit)).collect());
-        targets.add(TargetConfig { name: name.clone(), disks, portal_group: 1 }, access)?;
-        let (served, siblings, (tell, told)) =
-            (Arc::clone(&targets), siblings.to_vec(), mpsc::sync_channel(1));
-        let (binds, advertised) = (self.portals.clone(), self.iscsi_advertise.clone());
-        first.post(move |handle| {
-            let portals = Portals::start(handle, &siblings, served, basalt_iscsi::Options::default());
-            let listen = |(at, bind): (usize, &SocketAddr)| {
-                portals
-                    .listen(*bind, advertised.get(at).copied())
-                    .with_context(|| format!("cannot listen for iSCSI on {bind}"))
-            };
-            // The receiver waits below.
-            drop(tell.send(binds.iter().enumerate().map(listen).collect::<anyhow::Result<Vec<_>>>()));
-            keep(handle, portals);
-        })?;
-        let bound = told.recv().context("the reactor ended while it started")??;
+        disks: &[Arc<Export>],
+        iscsi: &mut Iscsi,
+    ) -> anyhow::Result<Vec<SocketAddr>> {
+        let Some(name) = &self.iqn else { return Ok(Vec::new()) };
+        let bound = iscsi.adopt(name, access, disks, &self.portals, &self.iscsi_advertise)?;
         bound.iter().for_each(|address| tracing::info!(%address, iqn = %name, "serving iSCSI"));
         let chosen = bound.into_iter().zip(&self.portals).filter(|(_, asked)| asked.port() == 0);
-        Ok(Some(Served { targets, chosen: chosen.map(|(bound, _)| bound).collect() }))
+        Ok(chosen.map(|(bound, _)| bound).collect())
     }
-}
-
-/// Keeps the portals for as long as their reactor runs.
-fn keep(handle: &Handle, portals: Portals) {
-    drop(handle.spawn(async move {
-        let _portals = portals;
-        std::future::pending::<()>().await;
-    }));
 }
 
 fn credential(flag: &str, path: &Path) -> anyhow::Result<Credential> {

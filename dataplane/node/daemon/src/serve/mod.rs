@@ -8,7 +8,11 @@ mod host_files;
 mod iscsi;
 mod listeners;
 mod lun_file;
+mod registry;
 mod reservation_files;
+mod resident;
+mod rpc;
+mod targets;
 mod vhost;
 mod xdp;
 
@@ -20,11 +24,10 @@ use std::time::Duration;
 
 use anyhow::Context;
 use basalt_nvmf_rdma::RdmaMeter;
-use basalt_nvmf_target::{AllowedHosts, ListenerAddress, ReservationStore, SubsystemConfig, Target};
-use basalt_nvmf_tcp::TcpTargetControl;
+use basalt_nvmf_target::{AllowedHosts, ReservationStore, SubsystemConfig, Target};
 use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn};
 use basalt_reactor::real::SocketEngine;
-use basalt_reactor::{Handle, Polling, ReactorOptions};
+use basalt_reactor::{Polling, ReactorOptions, Remote};
 use basalt_telemetry::{Exporter, ExporterConfig, Readiness};
 
 use self::disks::{Disk, Disks};
@@ -33,6 +36,11 @@ use self::host_files::HostFiles;
 use self::listeners::Listeners;
 use self::lun_file::LunFile;
 use self::reservation_files::ReservationFiles;
+use self::targets::Targets;
+use self::targets::exports::Exports;
+use self::targets::iscsi::Iscsi;
+use self::targets::nvmf::Nvmf;
+use self::targets::vhost::Vhost;
 use crate::disks::nvme::NvmeDisks;
 use crate::disks::spec::DeviceSpec;
 use crate::metrics::clones::CloneLog;
@@ -51,6 +59,9 @@ pub(crate) enum PollingChoice {
     Busy,
 }
 
+/// Flags with which `--listen` and `--nqn` are optional.
+const INSTEAD_OF_NVMF: [&str; 7] = ["sockets", "scsi_socket", "nvme_sockets", "portals", "iqn", "rpc_socket", "json"];
+
 /// Flags of `basaltd serve`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -64,7 +75,7 @@ pub(crate) struct Options {
         env = "BASALT_LISTEN",
         value_name = "[rdma://]IP:PORT",
         value_delimiter = ',',
-        required_unless_present_any = ["sockets", "scsi_socket", "nvme_sockets", "portals", "iqn"],
+        required_unless_present_any = INSTEAD_OF_NVMF,
         requires = "nqn"
     )]
     listen: Vec<Endpoint>,
@@ -79,12 +90,13 @@ pub(crate) struct Options {
     )]
     advertise: Vec<SocketAddr>,
     /// NQN of the subsystem
-    #[arg(required_unless_present_any = ["sockets", "scsi_socket", "nvme_sockets", "portals", "iqn"])]
+    #[arg(required_unless_present_any = INSTEAD_OF_NVMF)]
     #[arg(long, env = "BASALT_NQN", value_parser = nqn)]
     nqn: Option<Nqn>,
     /// A namespace: ram,size=256MiB or null or file,path=PATH[,size=1GiB] or nvme,pci=ADDRESS[,nsid=1];
     /// repeat for more. A file can have cache=PATH[,cache-mode=write-back]
-    #[arg(long = "device", value_name = "KIND[,KEY=VALUE...]", required_unless_present = "lun_file")]
+    #[arg(long = "device", value_name = "KIND[,KEY=VALUE...]")]
+    #[arg(required_unless_present_any = ["lun_file", "rpc_socket", "json"])]
     devices: Vec<DeviceSpec>,
     /// Unix socket at which a virtual machine gets a device by vhost-user-blk; one for each --device, in the
     /// same order
@@ -101,6 +113,9 @@ pub(crate) struct Options {
     /// --device, in the same order
     #[arg(long = "vfio-user", value_name = "SOCKET")]
     nvme_sockets: Vec<PathBuf>,
+    /// Folder for the sockets of vhost controllers that JSON-RPC creates, like SPDK's -S
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    vhost_dir: PathBuf,
     /// How reactors spend their idle time
     #[arg(long, env = "BASALT_POLLING", value_enum, default_value = "adaptive")]
     polling: PollingChoice,
@@ -137,6 +152,8 @@ pub(crate) struct Options {
     state: Option<PathBuf>,
     #[command(flatten)]
     iscsi: iscsi::Options,
+    #[command(flatten)]
+    rpc: rpc::Options,
 }
 
 fn nqn(text: &str) -> Result<Nqn, basalt_nvmf_transport::NqnError> {
@@ -168,7 +185,8 @@ impl Options {
             return Ok(iqn.to_string());
         }
         let mut sockets = self.scsi_socket.iter().chain(&self.sockets).chain(&self.nvme_sockets);
-        vhost::name(sockets.next().context("nothing to serve at")?)
+        let first = sockets.next().or(self.rpc.rpc_socket.as_ref()).or(self.rpc.json.as_ref());
+        vhost::name(first.context("nothing to serve at")?)
     }
 
     /// Opener of devices. It claims the folder of reservations.
@@ -201,7 +219,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let host_files = HostFiles::read(&options.dhchap, &options.tls_psk)?;
     let (allowed, meters) = (options.allowed_hosts(&host_files)?, Meters::default());
     let (access, opener) = (iscsi_access(options)?, options.opener(&meters)?);
-    let target = nvme_target(options, &opener, allowed)?;
+    let target = nvme_target(options, &opener, allowed.clone())?;
     let shards = xdp::attach(options)?;
     let start = Start { cores: &options.cores, pin: !options.no_pin, options: options.reactor_options() };
     start.keep_management_off();
@@ -220,51 +238,40 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         .context("cannot start the management thread")?;
     host_files.apply(&runtime, &target, options.nqn.as_ref())?;
     let (tell, told) = std::sync::mpsc::sync_channel(1);
-    let first = First {
-        opener: opener.clone(),
-        specs: options.devices.clone(),
-        nqn: options.nqn.clone(),
-        addresses,
-        rdma: RdmaMeter::default(),
-        target,
-    };
-    let (served, rdma) = (Arc::clone(&first.target), first.rdma.clone());
-    let reactors = Reactors::start(start, &served, move |handle, siblings| {
-        let on = handle.clone();
-        drop(handle.spawn(async move {
-            // The receiver waits below.
-            match first.start(&on, &siblings).await {
-                Ok(Opened { listeners, disks }) => {
-                    let controls: Vec<_> = [listeners.tcp.control()].into_iter().chain(siblings).collect();
-                    drop(tell.send(Ok((listeners.bound.clone(), controls, disks))));
-                    // The listeners live as long as the reactor.
-                    std::future::pending::<()>().await;
-                }
-                Err(error) => drop(tell.send(Err(error))),
-            }
-        }));
-    })?;
-    let (bound, controls, disks) = told.recv().context("the reactor ended while it started")??;
+    // The receiver waits below.
+    let reactors = Reactors::start(start, &target, move |_, siblings| drop(tell.send(siblings)))?;
+    let (siblings, remotes) = (told.recv().context("the reactor ended while it started")?, reactors.remotes());
+    let (disks, rdma) = (open_disks(options, &opener, &target, &remotes[0])?, RdmaMeter::default());
+    let mut listeners = Listeners::start(&remotes[0], siblings, Arc::clone(&target), rdma.clone())?;
+    let bound = addresses.into_iter().map(|address| listeners.acquire(address));
+    let (bound, controls) = (bound.collect::<anyhow::Result<Vec<_>>>()?, listeners.controls().to_vec());
     xdp::start(shards, &controls)?;
-    let remotes = reactors.remotes();
-    let lun_file = vhost::listen(options, &disks, &opener, &remotes)?;
-    let (iscsi, portals) =
-        options.iscsi.listen(access, &disks, &remotes)?.map(|served| (served.targets, served.chosen)).unzip();
+    let entered = runtime.enter();
+    let devices = registry::Devices::new(&opener, &remotes[0], &target, &disks);
+    let mut targets = Targets::new(
+        Nvmf::new(Arc::clone(&target), listeners)?,
+        Iscsi::new(&remotes),
+        Vhost::new(std::path::absolute(&options.vhost_dir)?, &options.cores, &remotes),
+        Exports::new(opener.state.as_ref().map(|(_, store)| Arc::clone(store))),
+    );
+    let exports = disks.iter().map(|disk| targets.exports.adopt(&devices, disk));
+    let exports = exports.collect::<Result<Vec<_>, _>>()?;
+    if let Some(nqn) = &options.nqn {
+        targets.nvmf.adopt(nqn, allowed, &exports, &bound)?;
+    }
+    let lun_file = vhost::listen(options, &exports, &opener, &mut targets.vhost)?;
+    let portals = options.iscsi.listen(access, &exports, &mut targets.iscsi)?;
+    // A device that no flag serves is free for calls.
+    drop(exports);
+    let iscsi = Some(Arc::clone(&targets.iscsi.targets));
+    let service = options.rpc.start(registry::Registry::new(devices, targets))?;
+    drop(entered);
     gate.open();
     meters.reactors.set(remotes.clone());
     let files = disks.iter().filter_map(|disk| disk.file.clone()).collect();
-    let growth = remotes.first().map(|first| Growth::new(files, first.clone(), Arc::clone(&served)));
-    let sources =
-        Sources { reactors: remotes, controls, rdma, target: served, iscsi, clones: CloneLog::default() };
-    let outcome = runtime.block_on(serve(
-        options,
-        reactors,
-        bound,
-        portals.unwrap_or_default(),
-        sources,
-        growth,
-        lun_file,
-    ));
+    runtime.spawn(Growth::new(files, remotes[0].clone(), Arc::clone(&target)).watch());
+    let sources = Sources { reactors: remotes, controls, rdma, target, iscsi, clones: CloneLog::default() };
+    let outcome = runtime.block_on(serve(options, reactors, bound, portals, sources, service, lun_file));
     // A reactor that is stuck must not keep the process.
     runtime.shutdown_background();
     opener.nvme.shut_down();
@@ -281,34 +288,17 @@ fn iscsi_access(options: &Options) -> anyhow::Result<basalt_iscsi::Access> {
     options.iscsi.access(options.allow_any_host)
 }
 
-/// Devices and listeners that the first reactor has opened.
-struct Opened {
-    listeners: Listeners,
-    /// All devices, in the order of the command line.
-    disks: Vec<Disk>,
-}
-
-/// Input of the first reactor.
-struct First {
-    opener: Disks,
-    specs: Vec<DeviceSpec>,
-    nqn: Option<Nqn>,
-    addresses: Vec<ListenerAddress>,
-    rdma: RdmaMeter,
-    target: Arc<Target>,
-}
-
-impl First {
-    /// Opens the devices, adds the namespaces and listens, the other reactors with it.
-    async fn start(&self, handle: &Handle, siblings: &[TcpTargetControl]) -> anyhow::Result<Opened> {
-        let subsystem = self.nqn.as_ref().map(|nqn| (&*self.target, nqn));
-        let mut disks = Vec::new();
-        for (spec, number) in self.specs.iter().zip(1..) {
-            disks.push(self.opener.open(handle, spec, number, subsystem).await?);
+/// Opens the devices of the command line on a reactor, and adds their namespaces.
+fn open_disks(options: &Options, opener: &Disks, target: &Arc<Target>, reactor: &Remote) -> anyhow::Result<Vec<Disk>> {
+    let (specs, nqn) = (options.devices.clone(), options.nqn.clone());
+    let (opener, target) = (opener.clone(), Arc::clone(target));
+    resident::run_task(reactor, async move |handle| {
+        let (subsystem, mut disks) = (nqn.as_ref().map(|nqn| (&*target, nqn)), Vec::new());
+        for (spec, number) in specs.iter().zip(1..) {
+            disks.push(opener.open(&handle, spec, number, subsystem).await?);
         }
-        let listeners = Listeners::open(handle, siblings, &self.target, &self.addresses, &self.rdma)?;
-        Ok(Opened { listeners, disks })
-    }
+        Ok(disks)
+    })?
 }
 
 async fn serve(
@@ -317,7 +307,7 @@ async fn serve(
     bound: Vec<Endpoint>,
     portals: Vec<SocketAddr>,
     sources: Sources,
-    growth: Option<Growth>,
+    service: rpc::Service,
     lun_file: Option<LunFile>,
 ) -> anyhow::Result<()> {
     let mut stop = StopSignals::install()?;
@@ -329,9 +319,6 @@ async fn serve(
             sources.gather().await;
         }
     });
-    if let Some(growth) = growth {
-        tokio::spawn(growth.watch());
-    }
     if let Some(lun_file) = lun_file {
         tokio::spawn(lun_file.follow()?);
     }
@@ -340,6 +327,7 @@ async fn serve(
     }
     announce(&bound, &options.listen, &portals)?;
     reactors.run_until(stop.wait()).await;
+    service.stop().await;
     let joined = tokio::task::spawn_blocking(move || reactors.join());
     match tokio::time::timeout(STOP_TIMEOUT, joined).await {
         Ok(Ok(true)) => Ok(()),

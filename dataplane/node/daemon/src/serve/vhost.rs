@@ -1,21 +1,18 @@
 //! vhost-user and vfio-user sockets of `basaltd serve`.
 
 use std::path::Path;
-use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::sync::Arc;
 
-use anyhow::Context;
-use basalt_nvmf_vfio_user::{NvmeOptions, NvmeServer};
-use basalt_reactor::{Handle, Remote};
+use basalt_nvmf_vfio_user::{NvmeOptions, NvmeServer, WriteData};
 use basalt_scsi::{Lun, Target, UNITS_MAX};
-use basalt_vhost::{BlockOptions, BlockServer, ListenError, ScsiOptions, ScsiServer, WriteData};
 
 use super::Options;
-use super::disks::{self, Disk, Disks};
+use super::disks::{self, Disks};
 use super::lun_file::LunFile;
-
-/// Longest sleep of a socket's reactor. Another reactor notes that a disk has grown, and wakes nobody.
-const GROWTH_INTERVAL: Duration = Duration::from_secs(1);
+use super::targets::exports::Export;
+use super::targets::socket::Socket;
+use super::targets::vhost::{Backend, Vhost};
+use crate::guest_server::Server;
 
 /// Checks that sockets and devices pair up, before a file is created.
 pub(super) fn check(options: &Options) -> anyhow::Result<()> {
@@ -45,55 +42,41 @@ pub(super) fn name(socket: &Path) -> anyhow::Result<String> {
 /// any is replayed.
 pub(super) fn listen(
     options: &Options,
-    disks: &[Disk],
+    disks: &[Arc<Export>],
     opener: &Disks,
-    reactors: &[Remote],
+    vhost: &mut Vhost,
 ) -> anyhow::Result<Option<LunFile>> {
-    let mut reactors = reactors.iter().cycle();
-    for ((socket, disk), reactor) in options.sockets.iter().zip(disks).zip(&mut reactors) {
-        let (serial, path, device) =
-            (disks::serial(&name(socket)?), socket.clone(), Arc::clone(&disk.for_guests));
-        let options = BlockOptions { serial: serial.clone(), write_data: WriteData::InPlace };
-        keep(reactor, move |handle| BlockServer::listen(handle, &path, device, options))?;
+    for (socket, disk) in options.sockets.iter().zip(disks) {
+        let (serial, reactor) = (disks::serial(&name(socket)?), vhost.next_reactor(&[]));
+        let disk = Some(Arc::clone(disk));
+        vhost.adopt(socket, reactor, Backend::Block { disk, serial: serial.clone(), read_only: false })?;
         tracing::info!(socket = %socket.display(), serial, "serving vhost-user-blk");
     }
-    for ((socket, disk), reactor) in options.nvme_sockets.iter().zip(disks).zip(&mut reactors) {
-        let (serial, path, Disk { for_guests: device, uuid, .. }) =
-            (disks::serial(&name(socket)?), socket.clone(), disk.clone());
-        let options =
-            NvmeOptions { serial: serial.clone(), uuid, nguid: uuid, write_data: WriteData::InPlace };
-        keep(reactor, move |handle| NvmeServer::listen(handle, &path, device, options))?;
+    for (socket, disk) in options.nvme_sockets.iter().zip(disks) {
+        let (serial, path) = (disks::serial(&name(socket)?), socket.clone());
+        let (device, uuid, write_data) =
+            (Arc::clone(&disk.for_guests), disk.unit.identity().uuid, WriteData::InPlace);
+        let options = NvmeOptions { serial: serial.clone(), uuid, nguid: uuid, names: None, write_data };
+        let opened = Socket::open(&vhost.next_reactor(&[]).1, move |handle| {
+            NvmeServer::listen(handle, &path, device, options).map(Server::Nvme)
+        })?;
+        vhost.unlisted.push((opened, Arc::clone(disk)));
         tracing::info!(socket = %socket.display(), serial, "serving NVMe over vfio-user");
     }
-    let (Some(socket), Some(reactor)) = (&options.scsi_socket, reactors.next()) else { return Ok(None) };
+    let Some(socket) = &options.scsi_socket else { return Ok(None) };
+    let reactor = vhost.next_reactor(&[]);
     let target = Target::new();
     for (lun, disk) in (0..).zip(disks) {
         target.add_unit(Lun(lun), Arc::clone(&disk.unit))?;
     }
     // A guest that reconnects must find all its disks at once.
-    let open = |path: &Path| LunFile::open(path, &target, opener, reactor);
+    let open = |path: &Path| LunFile::open(path, &target, opener, &reactor.1);
     let lun_file = options.lun_file.as_deref().map(open).transpose()?;
-    let (path, options) =
-        (socket.clone(), ScsiOptions { initiator: name(socket)?, write_data: WriteData::InPlace });
-    keep(reactor, move |handle| ScsiServer::listen(handle, &path, target, options))?;
+    vhost.adopt(
+        socket,
+        reactor,
+        Backend::Scsi { target, disks: (0..).zip(disks.iter().cloned()).collect() },
+    )?;
     tracing::info!(socket = %socket.display(), "serving vhost-user-scsi");
     Ok(lun_file)
-}
-
-/// Opens a socket on a reactor, and keeps it for as long as that runs.
-fn keep<D: 'static>(
-    reactor: &Remote,
-    listen: impl FnOnce(&Handle) -> Result<D, ListenError> + Send + 'static,
-) -> anyhow::Result<()> {
-    async fn hold<D>(handle: Handle, _door: D) {
-        loop {
-            handle.sleep(GROWTH_INTERVAL).await;
-        }
-    }
-    let (tell, told) = mpsc::sync_channel(1);
-    reactor.post(move |handle| {
-        // The receiver waits below.
-        drop(tell.send(listen(handle).map(|server| drop(handle.spawn(hold(handle.clone(), server))))));
-    })?;
-    Ok(told.recv().context("the reactor ended while it started")??)
 }

@@ -165,7 +165,7 @@ impl Id {
             if let Some((header, private_data)) = wire.take(|kind| kind == Kind::Request)
                 && let (Ok(peer), Ok(port)) = (wire.socket.peer_address(), u16::try_from(header.key.get()))
             {
-                let local = wire.socket.local_address().ok().map(|address| address.ip());
+                let local = wire.socket.local_address().ok().map(other_port_space);
                 let state = Box::new(SocketAddr::new(peer.ip(), port));
                 events.push(Event::Request(Request { local, peer: Some(peer.ip()), private_data, state }));
                 wire.push(Kind::Ack, &[]);

@@ -90,7 +90,8 @@ impl SystemChannel {
                 // SAFETY: a request brings a new identifier, which its reader owns.
                 let mut id = unsafe { RawId::own(&self.channel, id) }.ok()?;
                 id.reads_max = event.conn.initiator_depth;
-                let [local, peer] = id.addresses().map(|address| Some(address?.ip()));
+                let [local, peer] = id.addresses();
+                let peer = peer.map(|address| address.ip());
                 Event::Request(Request { local, peer, private_data: private_data(), state: Box::new(id) })
             }
             abi::RDMA_CM_EVENT_ADDR_RESOLVED => {

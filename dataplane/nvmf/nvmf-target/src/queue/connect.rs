@@ -55,6 +55,9 @@ pub enum ConnectError {
          annotate its Node with basalt.storage/nat-addresses"
     )]
     OtherAddress,
+    /// The subsystem has other listeners.
+    #[error("the subsystem has no listener at this address: connect to one that discovery lists, or add it")]
+    OtherListener,
     /// No subsystem of that name is served here. One may be a moment later, as after a restart, or elsewhere.
     #[error("no subsystem of that name is currently served here: check the name and the address")]
     NotServed,
@@ -142,7 +145,9 @@ impl ConnectError {
             Self::Fenced { .. } => names(invalid.dnr(), ConnectField::Epoch),
             Self::EpochNotRaised(_) => names(invalid, ConnectField::Epoch),
             Self::NotReady => Reply::status(invalid),
-            Self::NotAllowed | Self::OtherIdentifier => Reply::status(Status::CONNECT_INVALID_HOST),
+            Self::NotAllowed | Self::OtherIdentifier | Self::OtherListener => {
+                Reply::status(Status::CONNECT_INVALID_HOST)
+            }
             Self::Busy | Self::NoRoom => Reply::status(Status::CONNECT_CONTROLLER_BUSY),
             Self::Unauthenticated { .. }
             | Self::OtherAddress
@@ -368,8 +373,8 @@ impl Queue {
         let id = link.id;
         self.inbox = Some(subsystem.add_inbox(AbortInbox::new(&link, QueueId::ADMIN)));
         let (target, subsystem) = (Arc::clone(&self.target), Arc::clone(subsystem));
-        let mut controller =
-            Controller::new(target, subsystem, link, self.limits, self.here, keep_alive_ms, now);
+        let here = self.channel.reached.map(|reached| reached.address.ip());
+        let mut controller = Controller::new(target, subsystem, link, self.limits, here, keep_alive_ms, now);
         controller.peer = self.peer;
         controller.wake_for_answers(self.waker.clone());
         self.role = Role::Admin(Box::new(controller));

@@ -1,15 +1,17 @@
-//! Rules for hosts that must use TLS (docs/internals/tls.md).
+//! Rules for a connection: its listener, and TLS (docs/internals/tls.md).
 
 use basalt_nvmf_auth::psk::{TlsPsk, identity_names};
-use basalt_nvmf_transport::Nqn;
+use basalt_nvmf_transport::{Endpoint, Nqn};
 
 use super::connect::{ConnectError, Refusal};
 use super::{Queue, Role};
 use crate::subsystem::Subsystem;
 
-/// TLS state of a queue's connection.
+/// Listener and TLS state of a queue's connection.
 #[derive(Debug, Default)]
 pub(super) struct SecureChannel {
+    /// Address of this machine that the host has reached.
+    pub(super) reached: Option<Endpoint>,
     /// Key that the handshake has proved; `None` for clear text.
     proved: Option<Box<TlsPsk>>,
     /// Version of the subsystem at which the connection was last found good enough.
@@ -19,9 +21,9 @@ pub(super) struct SecureChannel {
 impl SecureChannel {
     /// Checks that the connection is good enough for a host at a subsystem now.
     pub(super) fn check(&self, subsystem: &Subsystem, host: &Nqn) -> Result<(), ConnectError> {
-        let keys = subsystem.tls_keys(host);
+        let (needs_tls, keys) = (subsystem.check_listener(self.reached)?, subsystem.tls_keys(host));
         let Some(proved) = &self.proved else {
-            return if keys.is_some() { Err(ConnectError::TlsRequired) } else { Ok(()) };
+            return if needs_tls || keys.is_some() { Err(ConnectError::TlsRequired) } else { Ok(()) };
         };
         let identity = proved.identity.as_bytes();
         if identity_names(identity)
@@ -45,11 +47,8 @@ impl Queue {
         self.channel.proved = Some(Box::new(proved));
     }
 
-    /// Ends the controller of a queue that is clear text or rests on a withdrawn key, once keys have changed.
+    /// Ends the controller of a queue whose connection is no longer good enough.
     pub(super) fn refresh_secure_channel(&mut self) {
-        if !self.target.has_tls_keys() {
-            return;
-        }
         let (subsystem, link): (&Subsystem, _) = match &self.role {
             Role::Admin(controller) => (controller.subsystem(), controller.link()),
             Role::Io(queue) => (&queue.subsystem, &queue.link),

@@ -10,7 +10,7 @@ use basalt_nvme_wire::Status;
 use basalt_nvme_wire::fabrics::CONTROLLER_ANY;
 use basalt_nvme_wire::identify::{self, IdentifyNamespace};
 use basalt_nvme_wire::opcode::Io;
-use basalt_nvmf_target::{Activity, AllowedHosts, HostRule, Queue, Step};
+use basalt_nvmf_target::{Activity, AllowedHosts, HostRule, Queue, Step, SubsystemListener};
 use basalt_nvmf_transport::HostId;
 
 /// Every byte of the identifier with which the host connects.
@@ -86,4 +86,27 @@ fn a_host_that_is_cut_off_drains_until_its_last_io_queue_is_gone() {
         drop(io);
         assert!(!subsystem.is_draining());
     }
+}
+
+#[test]
+fn a_subsystem_is_served_only_at_its_listeners() {
+    let target = target();
+    let all =
+        [("10.0.0.1:1", false), ("0.0.0.0:2", false), ("10.0.0.1:3", true), ("rdma://10.0.0.1:4", false)]
+            .map(|(text, needs_tls)| SubsystemListener { endpoint: text.parse().unwrap(), needs_tls });
+    target.set_listeners(&nqn(SUBSYSTEM), all.to_vec()).unwrap();
+    let [mut first, mut second, ..] = [
+        ("10.0.0.1:1", Status::SUCCESS),
+        ("10.0.0.9:2", Status::SUCCESS),
+        ("10.0.0.9:1", Status::CONNECT_INVALID_HOST),
+        ("10.0.0.1:3", Status::AUTHENTICATION_REQUIRED),
+        ("10.0.0.1:4", Status::CONNECT_INVALID_HOST),
+    ]
+    .map(|(address, status)| {
+        let mut queue = Queue::new(Arc::clone(&target), LIMITS).reached_at(address.parse().ok());
+        assert_eq!(connect(&mut queue, 0, CONTROLLER_ANY, SUBSYSTEM, HOST, 0).status, status, "{address}");
+        queue
+    });
+    target.set_listeners(&nqn(SUBSYSTEM), all[1..].to_vec()).unwrap();
+    assert_eq!((first.refresh(), second.refresh()), (Activity::Over, Activity::Unchanged));
 }

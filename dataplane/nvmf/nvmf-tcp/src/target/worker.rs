@@ -429,7 +429,7 @@ impl Worker {
             self.log.note(self.handle.now(), &HostEvent::Refused(address));
             return;
         };
-        let here = socket.local_address().map(|address| address.ip());
+        let here = socket.local_address();
         let queue = Queue::new(Arc::clone(&self.target), self.options.limits).reached_at(here);
         let queue = queue.coming_from(address).authenticating_on(&self.handle);
         let index = self.sessions.vacant_entry();

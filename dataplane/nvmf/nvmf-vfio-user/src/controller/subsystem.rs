@@ -53,16 +53,13 @@ impl Subsystem {
         device: Arc<dyn BlockDevice>,
         options: NvmeOptions,
     ) -> Result<Self, OpenError> {
-        let NvmeOptions { serial, uuid, nguid, write_data } = options;
+        let NvmeOptions { serial, uuid, nguid, names, write_data } = options;
         let nqn = Nqn::new(&format!("nqn.2014-08.org.nvmexpress:uuid:{}", Uuid::from_bytes(uuid)))
             .expect("a UUID makes an NQN");
+        let (nqn, model) = names.unwrap_or((nqn, "Basalt".to_owned()));
         let target = Target::new(TargetOptions { io_queues_max: QUEUES - 1, ..TargetOptions::default() });
-        let config = SubsystemConfig {
-            nqn: nqn.clone(),
-            serial,
-            model: "Basalt".to_owned(),
-            controller_ids: ControllerIdRange::ALL,
-        };
+        let config =
+            SubsystemConfig { nqn: nqn.clone(), serial, model, controller_ids: ControllerIdRange::ALL };
         let identity = NamespaceIdentity { uuid, nguid };
         let namespace =
             NewNamespace { nsid: Nsid(1), identity, device: Arc::clone(&device), ana: AnaState::Optimized };

@@ -17,19 +17,34 @@ use crate::parameters::FIRST_BURST_BYTES_MAX;
 use crate::sender::WINDOW;
 use crate::target::Target;
 
-/// Throttle of a session with a volume, which is the only disk of its target.
+/// Throttles of a session, one for each disk that can have limits.
 #[derive(Debug)]
 pub(super) struct Limits {
-    disk: Arc<LogicalUnit>,
-    pub(super) throttle: Throttle,
+    /// Ascending by LUN.
+    disks: Vec<(Lun, Arc<LogicalUnit>, Throttle)>,
     has_throttled: bool,
 }
 
 impl Limits {
     pub(super) fn of(target: &Target, handle: &Handle) -> Option<Self> {
-        let disk = target.disk(Lun(0))?;
-        let throttle = Throttle::new(handle, disk.device().limiter()?);
-        Some(Self { disk, throttle, has_throttled: false })
+        let limited = |(lun, disk): (Lun, Arc<LogicalUnit>)| {
+            let throttle = Throttle::new(handle, disk.device().limiter()?);
+            Some((lun, disk, throttle))
+        };
+        let disks: Vec<_> = target.disks().into_iter().filter_map(limited).collect();
+        (!disks.is_empty()).then_some(Self { disks, has_throttled: false })
+    }
+
+    #[inline]
+    fn at(&mut self, lun: Lun) -> Option<(&LogicalUnit, &mut Throttle)> {
+        let index = self.disks.binary_search_by_key(&lun, |(lun, ..)| *lun).ok()?;
+        let (_, disk, throttle) = &mut self.disks[index];
+        Some((disk, throttle))
+    }
+
+    /// Takes a waiting command out of its throttle.
+    pub(super) fn remove(&mut self, is_meant: &dyn Fn(Slot) -> bool) -> Option<Slot> {
+        self.disks.iter_mut().find_map(|(.., throttle)| throttle.remove(is_meant))
     }
 
     /// Pays for the present part of a command, or returns its cost if it has to wait.
@@ -37,9 +52,9 @@ impl Limits {
     pub(super) fn pay(&mut self, task: &mut Task) -> Result<(), Cost> {
         if !task.is_paid
             && task.failure.is_none()
-            && let Some(cost) =
-                self.disk.cost(&task.header.cdb(), (task.bytes_in() + task.bytes_out()) as u64)
-            && !self.throttle.admit(cost)
+            && let Some((disk, throttle)) = self.at(Lun::from_bytes(task.header.lun()))
+            && let Some(cost) = disk.cost(&task.header.cdb(), (task.bytes_in() + task.bytes_out()) as u64)
+            && !throttle.admit(cost)
         {
             self.has_throttled = true;
             return Err(cost);
@@ -50,9 +65,11 @@ impl Limits {
 
     /// Charges the cost that depends on a command's data.
     #[inline]
-    pub(super) fn charge_data(&mut self, cdb: &[u8; 16], data: &Payload) {
-        if let Some(cost) = self.disk.cost_of_data(cdb, data) {
-            self.throttle.charge(cost);
+    pub(super) fn charge_data(&mut self, lun: Lun, cdb: &[u8; 16], data: &Payload) {
+        if let Some((disk, throttle)) = self.at(lun)
+            && let Some(cost) = disk.cost_of_data(cdb, data)
+        {
+            throttle.charge(cost);
         }
     }
 }
@@ -61,7 +78,9 @@ impl Session {
     /// True while commands wait for the limits.
     #[inline]
     pub(crate) fn is_throttled(&self) -> bool {
-        self.limits.as_ref().is_some_and(|limits| limits.throttle.has_waiting())
+        self.limits.as_ref().is_some_and(|limits| {
+            limits.has_throttled && limits.disks.iter().any(|(.., throttle)| throttle.has_waiting())
+        })
     }
 
     /// Most unsolicited data that waiting commands may hold. Limits must fail no command, so a throttled
@@ -77,7 +96,9 @@ impl Session {
     pub(super) fn throttle(&mut self, slot: Slot) -> bool {
         let Some(limits) = &mut self.limits else { return false };
         let Err(cost) = limits.pay(&mut self.tasks[slot]) else { return false };
-        limits.throttle.wait(slot, cost);
+        let lun = Lun::from_bytes(self.tasks[slot].header.lun());
+        let (_, throttle) = limits.at(lun).expect("a throttle has refused the command");
+        throttle.wait(slot, cost);
         self.note_start(slot);
         self.tasks[slot].state = State::Throttled;
         true
@@ -87,22 +108,23 @@ impl Session {
     /// command wait, since it will refuse them.
     #[inline]
     pub(crate) fn release_throttled(&mut self) -> bool {
-        let Some(Limits { disk, throttle, .. }) = &mut self.limits else { return false };
         // A paid command that still waits for memory must not be overtaken.
-        if !throttle.has_waiting() || self.queued.front().is_some_and(|slot| self.tasks[*slot].is_paid) {
+        if !self.is_throttled() || self.queued.front().is_some_and(|slot| self.tasks[*slot].is_paid) {
             return false;
         }
-        let released = match disk.access() {
+        let mut disks = self.limits.iter_mut().flat_map(|limits| &mut limits.disks);
+        let released = disks.find_map(|(_, disk, throttle)| match disk.access() {
+            _ if !throttle.has_waiting() => None,
             AccessState::Optimized | AccessState::NonOptimized => throttle.release(),
             _ => throttle.remove(&|_| true),
-        };
+        });
         released.inspect(|slot| self.requeue(*slot)).is_some()
     }
 
     /// Ends the wait of commands that are bound to fail.
     pub(super) fn release_failed(&mut self) {
         while let Some(limits) = &mut self.limits {
-            let Some(slot) = limits.throttle.remove(&|slot| self.tasks[slot].failure.is_some()) else {
+            let Some(slot) = limits.remove(&|slot| self.tasks[slot].failure.is_some()) else {
                 break;
             };
             self.requeue(slot);

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use basalt_iscsi::initiator::{Reply, Settings};
 use basalt_iscsi::pdu::{Field, Header, flag, opcode};
-use basalt_iscsi::{Access, Chap, Credential, InitiatorRule, Initiators, Options};
+use basalt_iscsi::{Access, Chap, Credential, Grant, InitiatorRule, Initiators, Netmask, Options};
 use rstest::rstest;
 
-use crate::rig::{Client, HOST, Rig, SLOW, Setup, TARGET, anybody, name, settings};
+use crate::rig::{Client, HOST, PORTAL, Rig, SLOW, Setup, TARGET, anybody, name, settings};
 
 fn credential(name: &str, secret: &str) -> Credential {
     Credential::new(name, secret.as_bytes()).expect("the credential is valid")
@@ -68,6 +68,34 @@ fn a_login_without_the_credential_fails(
     rig.target.set_access(with_chap(None));
     assert_eq!(rig.login_status(Settings { chap, target_credential, ..settings("") }), 0x0201);
     assert_eq!((rig.targets.stats().logins_refused, rig.targets.stats().sessions), (1, 0));
+}
+
+#[test]
+fn a_target_may_require_mutual_chap() {
+    let rig = Rig::new(&Setup::default());
+    let chap = Chap::new(initiator(), Some(target())).unwrap().requiring_mutual(true);
+    rig.target.set_access(Access { chap: Some(chap), ..anybody() });
+    let status = |target_credential| {
+        rig.login_status(Settings { chap: Some(("5", initiator())), target_credential, ..settings("") })
+    };
+    assert_eq!([None, Some(target())].map(status), [0x0201, 0]);
+}
+
+#[test]
+fn a_session_ends_with_its_grant_and_with_no_other_change() {
+    let rig = Rig::new(&Setup::default());
+    let grant = |netmask| {
+        let portals = vec![PORTAL.parse().unwrap()];
+        let grant = Grant { group: 7, portals, names: vec![(None, true)], netmasks: vec![netmask] };
+        rig.target.set_access(Access { grants: Some(vec![grant]), ..anybody() });
+    };
+    let mut client = rig.log_in(settings(""));
+    grant(Netmask::Any);
+    assert_eq!(client.read(0, 1), [0; 512]);
+    grant(Netmask::Prefix([198, 51, 100, 0].into(), 24));
+    assert_eq!(rig.login_status(settings("")), 0x0202);
+    rig.pass(Duration::from_millis(100));
+    assert_eq!(rig.target.sessions(), []);
 }
 
 #[test]

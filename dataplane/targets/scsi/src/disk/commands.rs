@@ -22,6 +22,7 @@ pub(crate) enum Kind {
     RequestSense,
     ReportLuns,
     ReadCapacity,
+    GetLbaStatus,
     ReadDefectData,
     ReportPortGroups,
     ReportOpcodes,
@@ -95,7 +96,9 @@ impl Kind {
             // SPC has a conflict here. Linux then assumes that there is no write cache, and never flushes
             // (`sd_read_cache_type` in drivers/scsi/sd.c).
             Self::ModeSense => Access::Status,
-            Self::Read | Self::Verify | Self::Prefetch | Self::ReadDefectData => Access::Reads,
+            Self::Read | Self::Verify | Self::Prefetch | Self::GetLbaStatus | Self::ReadDefectData => {
+                Access::Reads
+            }
             Self::Write
             | Self::WriteAndVerify
             | Self::CompareAndWrite
@@ -180,6 +183,7 @@ pub(super) const COMMANDS: &[Entry] = &[
     entry(Kind::Synchronize, &[0x91, 0x02, F, F, F, F, F, F, F, F, F, F, F, F, 0, 0]),
     entry(Kind::WriteSame, &[0x93, 0x09, F, F, F, F, F, F, F, F, F, F, F, F, 0, 0]),
     entry(Kind::ReadCapacity, &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, F, F, F, F, 0, 0]),
+    entry(Kind::GetLbaStatus, &[0x9e, 0x12, F, F, F, F, F, F, F, F, F, F, F, F, 0, 0]),
     entry(Kind::ReportLuns, &[0xa0, 0, F, 0, 0, 0, F, F, F, F, 0, 0]),
     entry(Kind::ReportPortGroups, &[0xa3, 0xea, 0, 0, 0, 0, F, F, F, F, 0, 0]),
     entry(Kind::ReportOpcodes, &[0xa3, 0x0c, 0x87, F, F, F, F, F, F, F, 0, 0]),

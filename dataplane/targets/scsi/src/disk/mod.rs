@@ -117,6 +117,7 @@ impl Disk<'_> {
             Kind::RequestSense => Ok(Plan::Sense),
             Kind::ReportLuns => Ok(Plan::Luns),
             Kind::ReadCapacity => Ok(self.read_capacity(cdb)),
+            Kind::GetLbaStatus => self.lba_status(cdb),
             Kind::ReadDefectData => Ok(reports::defect_data(cdb)),
             Kind::ReportPortGroups => self.report_port_groups(cdb),
             Kind::ReportOpcodes => self.report_opcodes(cdb),

@@ -9,6 +9,8 @@ use crate::sense::Sense;
 
 /// Seconds for which an initiator waits while a port group is in transition.
 const TRANSITION_SECONDS: u8 = 60;
+/// Blocks of an LBA status descriptor: a power of two that fits its field, so the next one stays aligned.
+const LBA_STATUS_BLOCKS_MAX: u64 = 1 << 31;
 /// Command timeouts descriptor that names no times (SPC-4, 6.35.4).
 const NO_TIMEOUTS: [u8; 12] = [0, 0x0a, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
@@ -61,6 +63,19 @@ impl Disk<'_> {
             data[14] = 0x80 | u8::from(self.can(Capabilities::UNMAP_ZEROES)) << 6;
         }
         Plan::answer(data, cdb.u32(10))
+    }
+
+    /// GET LBA STATUS (SBC-3): one descriptor with status 0, "mapped or unknown", since devices do not tell
+    /// what is allocated. QEMU sends it to every thin disk, and needs the descriptor to begin at the block
+    /// that it has named (block/iscsi.c, `iscsi_co_block_status`).
+    pub(super) fn lba_status(&self, cdb: Cdb<'_>) -> Result<Plan, Sense> {
+        let first = cdb.u64(2);
+        let rest = self.info.blocks().0.checked_sub(first).filter(|rest| *rest > 0);
+        let mut data = vec![0; 24];
+        put(&mut data[..4], 20);
+        put(&mut data[8..16], first);
+        put(&mut data[16..20], rest.ok_or(Sense::OUT_OF_RANGE)?.min(LBA_STATUS_BLOCKS_MAX));
+        Ok(Plan::answer(data, cdb.u32(10)))
     }
 
     /// REPORT TARGET PORT GROUPS (SPC-4, 6.37).

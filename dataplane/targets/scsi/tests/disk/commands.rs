@@ -38,6 +38,19 @@ fn inquiry_names_the_volume_and_its_limits() {
 }
 
 #[test]
+fn lba_status_calls_the_rest_of_the_disk_mapped() {
+    let mut rig = Rig::new();
+    let host = rig.host(0, "a");
+    let status = rig.ask(host, &cdb16(0x9e, 0x12, BLOCKS - 3, 24));
+    assert_eq!(
+        status,
+        [[0, 0, 0, 20, 0, 0, 0, 0], (BLOCKS - 3).to_be_bytes(), [0, 0, 0, 3, 0, 0, 0, 0]].concat()
+    );
+    assert_eq!(rig.ask(host, &cdb16(0x9e, 0x12, 0, 8)), status[..8]);
+    assert_eq!(rig.send(host, &cdb16(0x9e, 0x12, BLOCKS, 24), &[]), OUT_OF_RANGE);
+}
+
+#[test]
 fn a_plain_device_offers_no_more_than_it_can_do() {
     let device = Device::new(|info| info.with_capabilities(Capabilities::NONE));
     let mut rig = Rig::with(device, Reservations::open(UUID, None, false).unwrap());
@@ -73,7 +86,7 @@ fn bad_fields_change_nothing() {
         (beyond.0, &beyond.1, OUT_OF_RANGE),
         (many.0, &many.1, [5, 0x26, 0]),
         (vec![0x0a, 0, 0, 0, 1, 4], &[1; 512], INVALID_FIELD),
-        (vec![0x9e, 0x12], &[], INVALID_FIELD),
+        (vec![0x9e, 0x13], &[], INVALID_FIELD),
         (vec![0x04], &[], [5, 0x20, 0]),
     ] {
         assert_eq!(rig.send(host, &cdb, data), expected, "{cdb:02x?}");

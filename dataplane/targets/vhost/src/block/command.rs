@@ -37,7 +37,7 @@ pub(super) enum Command {
 
 /// Parses a request. With `fua` every write is to be durable when it completes.
 #[inline]
-pub(super) fn parse(chain: &Chain, info: &DeviceInfo, fua: bool) -> Command {
+pub(super) fn parse(chain: &Chain, info: &DeviceInfo, fua: bool, read_only: bool) -> Command {
     let Some(sent) = chain.readable_bytes().checked_sub(HEADER_BYTES) else {
         return Command::Done(Status::IoError);
     };
@@ -63,7 +63,10 @@ pub(super) fn parse(chain: &Chain, info: &DeviceInfo, fua: bool) -> Command {
     };
     let offset = (u64::from(high) << 32 | u64::from(low)).saturating_mul(SECTOR_BYTES.into());
     let whole_blocks = (offset | len as u64).trailing_zeros() >= info.block_size().shift();
-    if !whole_blocks || offset.saturating_add(len as u64) > info.bytes() {
+    if !whole_blocks
+        || offset.saturating_add(len as u64) > info.bytes()
+        || (read_only && operation.modifies())
+    {
         return Command::Done(Status::IoError);
     }
     if len == 0 { Command::Done(Status::Ok) } else { Command::Io { operation, offset, len } }

@@ -21,13 +21,13 @@ const SEGMENTS_MAX: u32 = 126;
 
 /// `VIRTIO_BLK_F_CONFIG_WCE` is left out: a restarted daemon would not know that the guest has chosen
 /// write-through.
-pub(super) fn features(info: &DeviceInfo) -> u64 {
+pub(super) fn features(info: &DeviceInfo, read_only: bool) -> u64 {
     let can = |capability| u64::from(info.capabilities().contains(capability));
     1 << VIRTIO_BLK_F_SEG_MAX
         | 1 << VIRTIO_BLK_F_BLK_SIZE
         | 1 << VIRTIO_BLK_F_FLUSH
         | 1 << VIRTIO_BLK_F_MQ
-        | u64::from(info.read_only()) << VIRTIO_BLK_F_RO
+        | u64::from(read_only || info.read_only()) << VIRTIO_BLK_F_RO
         | can(Capabilities::UNMAP) << VIRTIO_BLK_F_DISCARD
         | can(Capabilities::WRITE_ZEROES) << VIRTIO_BLK_F_WRITE_ZEROES
 }

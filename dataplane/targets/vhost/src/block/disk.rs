@@ -141,7 +141,7 @@ impl Disk {
         let fua = !queues.negotiated(VIRTIO_BLK_F_FLUSH);
         for &tag in &batch[..count] {
             let job = &mut self.jobs[tag];
-            match command::parse(&job.chain, self.device.info(), fua) {
+            match command::parse(&job.chain, self.device.info(), fua, self.options.read_only) {
                 Command::Io { operation, offset, len } => {
                     (job.operation, job.offset, job.len, job.done) = (operation, offset, len, 0);
                     self.enqueue(tag);
@@ -325,7 +325,7 @@ impl Disk {
 
 impl DeviceType for Disk {
     fn features(&self) -> u64 {
-        config::features(self.device.info())
+        config::features(self.device.info(), self.options.read_only)
     }
 
     fn config(&self) -> Vec<u8> {

@@ -20,6 +20,8 @@ pub(crate) use disk::Disk;
 pub struct BlockOptions {
     /// Serial number. The guest sees its first 20 bytes.
     pub serial: String,
+    /// Write protection for this socket alone.
+    pub read_only: bool,
     /// Memory of write data.
     pub write_data: WriteData,
 }

@@ -39,8 +39,8 @@ struct Job {
     chain: Chain,
     /// The command while it waits for the I/O limits or for memory. Its data stays in the guest.
     waiting: Option<Request>,
-    /// Cost that the throttle has counted, or will when it releases the job.
-    cost: Option<Cost>,
+    /// Index of a throttle, and the cost that it has counted, or will when it releases the job.
+    cost: Option<(usize, Cost)>,
     /// The command while the engine has it.
     request: Option<Request>,
     /// Bytes of the quota that it holds.
@@ -69,7 +69,7 @@ pub(crate) struct Controller {
     events: Option<Events>,
     /// True once the guest has sent a command, or was told to look at everything again.
     is_known: bool,
-    limits: Option<Limits>,
+    limits: Limits,
     quota: BufferQuota,
     jobs: Vec<Job>,
     free: Vec<usize>,
@@ -86,7 +86,7 @@ impl Controller {
             handle.singleton(|| BufferBudget::new(handle.buffers().stats().limit_bytes, MAX_CLASS_BYTES));
         Self {
             handle: handle.clone(),
-            limits: Limits::of(&target, handle),
+            limits: Limits::default(),
             target,
             options,
             engine: Engine::new(handle),
@@ -106,7 +106,7 @@ impl Controller {
     /// Starts up to `limit` commands. Returns their number, and true if no other is left in the rings.
     fn admit(&mut self, queues: &mut Queues, nexus: NexusId, limit: usize) -> (usize, bool) {
         for count in 0..limit {
-            let slot = match self.starved.take().or_else(|| self.limits.as_mut()?.throttle.release()) {
+            let slot = match self.starved.take().or_else(|| self.limits.release()) {
                 Some(slot) => slot,
                 None if self.free.is_empty() && self.jobs.len() == TASKS_MAX => return (count, false),
                 None if self.is_backlogged() => return (count, false),
@@ -141,7 +141,7 @@ impl Controller {
     /// True while the throttle has enough commands. A task management function needs all that came before it.
     #[inline]
     fn is_backlogged(&self) -> bool {
-        self.limits.as_ref().is_some_and(|limits| limits.is_backlogged(|slot| self.jobs[slot].waiting))
+        self.limits.is_backlogged(|slot| self.jobs[slot].waiting)
             && !matches!(self.managing, Managing::Taken(_))
     }
 
@@ -158,9 +158,8 @@ impl Controller {
             }
         };
         job.waiting = Some(request);
-        let Some(limits) = &mut self.limits else { return true };
-        job.cost = limits.cost(&request);
-        job.cost.is_none_or(|cost| limits.throttle.admit_or_wait(slot, cost))
+        job.cost = self.limits.cost(&request);
+        job.cost.is_none_or(|(index, cost)| self.limits.throttles[index].admit_or_wait(slot, cost))
     }
 
     /// Hands a command to the engine; false while memory is short.
@@ -219,10 +218,8 @@ impl Controller {
     #[inline]
     fn release(&mut self, slot: usize) {
         let job = &mut self.jobs[slot];
-        if let Some(limits) = &mut self.limits
-            && let Some(cost) = job.cost.take()
-        {
-            limits.throttle.complete(cost);
+        if let Some((index, cost)) = job.cost.take() {
+            self.limits.throttles[index].complete(cost);
         }
         self.quota.release(std::mem::take(&mut job.charged));
         job.request = None;
@@ -396,6 +393,8 @@ impl DeviceType for Controller {
             self.nexus = Some(self.engine.open(&self.target, initiator, 0));
             return Progress::Busy;
         };
+        let is_used = |index| self.jobs.iter().any(|job| job.cost.is_some_and(|(at, _)| at == index));
+        self.limits.refresh(&self.target, &self.handle, is_used);
         let events = self.events.get_or_insert_with(|| Events::new(&self.target));
         if queues.has_resumed() && !std::mem::replace(&mut self.is_known, true) {
             events.announce_all();
@@ -422,7 +421,7 @@ impl DeviceType for Controller {
         if self.engine.is_idle() {
             self.quota.release(self.jobs.drain(..).map(|job| job.charged).sum());
             self.free.clear();
-            self.limits.iter_mut().for_each(|limits| limits.throttle.clear());
+            self.limits = Limits::default();
             (self.starved, self.managing, self.control) = (None, Managing::None, Chain::default());
         }
         self.engine.is_idle()

@@ -60,7 +60,7 @@ impl Opener {
     fn open(&self, handle: &Handle, write_data: WriteData) -> AnyServer {
         match self {
             Self::Block(open) => {
-                let options = BlockOptions { serial: "simulated".to_owned(), write_data };
+                let options = BlockOptions { serial: "simulated".to_owned(), read_only: false, write_data };
                 let disk = Disk::open(handle, open(handle), options).expect("the device opens");
                 AnyServer::Block(ServerHandle::open(handle, None, disk))
             }

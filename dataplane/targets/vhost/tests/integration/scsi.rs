@@ -189,6 +189,31 @@ fn commands_keep_to_the_limits() {
 }
 
 #[test]
+fn a_plugged_disk_has_its_own_limits_and_can_leave_while_commands_wait() {
+    let (target, limiter) = (target_of([ram()]), Arc::<Limiter>::default());
+    let limited =
+        target_of([Arc::new(LimitedDevice::new(ram(), Arc::clone(&limiter))) as _]).unit(Lun(0)).unwrap();
+    let mut rig = rig_of(&target);
+    target.add_unit(Lun(3), Arc::clone(&limited)).unwrap();
+    limiter.set(rig.now(), Rates { iops: [1, 0, 0], ..Rates::default() });
+    let (began, mut seen) = (rig.now(), Vec::new());
+    for (slot, lun) in (0..).zip([3, 3, 3, 0, 0, 0]) {
+        rig.guest.submit_bytes(slot, command(lun, slot.into(), &WRITE_10, &[2; 512]), RESPONSE_BYTES);
+    }
+    let mut time_until = |count| {
+        while seen.len() < count {
+            assert!(rig.step());
+            seen.extend(rig.guest.answers());
+        }
+        rig.now().since(began)
+    };
+    assert!(time_until(3) < Duration::from_millis(10));
+    target.remove_unit(Lun(3));
+    assert!(time_until(6) > Duration::from_secs(1));
+    assert_eq!(Arc::strong_count(&limited), 1);
+}
+
+#[test]
 fn a_throttled_write_is_aborted_at_once_and_never_lands() {
     for (subtype, code) in [(0, 2), (1, 2), (4, 4), (5, 4)] {
         let mut rig = limited_rig();

@@ -61,6 +61,9 @@ pub(crate) enum Access {
 /// Access to a disk, and its identity unless it is named by a plain path.
 pub(crate) type Found = (Access, Option<NvmeReport>);
 
+/// Namespaces of a controller, with their identifiers.
+pub(crate) type Namespaces = Vec<(u32, Arc<NvmeDevice>)>;
+
 impl NvmeDisks {
     /// Creates the disks of this machine for the given number of reactors.
     pub(crate) fn new(reactors: usize) -> Self {
@@ -123,12 +126,7 @@ impl NvmeDisks {
         uuid: Uuid,
     ) -> Result<Arc<NvmeDevice>, Problem> {
         self.at(name, |controllers, place| {
-            requirements::check_machine(&place.function, unsafe_no_iommu)?;
-            if !place.function.has_driver(VFIO) {
-                return Err(not_bound(format!(
-                    "the disk is not bound to vfio-pci: run `basaltd disk bind {name}`"
-                )));
-            }
+            check_bound(&place.function, name, unsafe_no_iommu)?;
             self.drive(controllers, place, unsafe_no_iommu, name, uuid)
         })
     }
@@ -145,6 +143,29 @@ impl NvmeDisks {
         self.controller(&mut self.lock(), &name, &location)
             .and_then(|driven| driven.device(nsid, &name, uuid))
             .map_err(about(&name))
+    }
+
+    /// Opens all namespaces of a controller that is bound to vfio-pci already.
+    pub(crate) fn open_all_bound(&self, name: &str) -> Result<Namespaces, Problem> {
+        self.at(name, |controllers, Place { function, .. }| {
+            let allow_no_iommu = Record::of(function).is_some_and(|record| record.unsafe_no_iommu);
+            check_bound(function, name, allow_no_iommu)?;
+            self.bound_controller(controllers, function, allow_no_iommu)?.all_devices(name)
+        })
+    }
+
+    /// Opens all namespaces of an emulated controller.
+    pub(crate) fn open_all_emulated(&self, socket: &Path) -> Result<Namespaces, Problem> {
+        let (name, location) =
+            (socket.display().to_string(), Location::VfioUser { socket: socket.to_owned() });
+        self.controller(&mut self.lock(), &name, &location)
+            .and_then(|driven| driven.all_devices(&name))
+            .map_err(about(&name))
+    }
+
+    /// Shuts down the controllers that have no open namespace. They stay bound.
+    pub(crate) fn shut_down_idle(&self) {
+        self.lock().retain(|_, driven| driven.is_in_use());
     }
 
     /// Shuts down idle controllers, so that `basaltd pool` can have them. Gives back those that the node has
@@ -200,6 +221,15 @@ impl NvmeDisks {
         name: &str,
         uuid: Uuid,
     ) -> Result<Arc<NvmeDevice>, Problem> {
+        self.bound_controller(controllers, function, allow_no_iommu)?.device(*nsid, name, uuid)
+    }
+
+    fn bound_controller<'a>(
+        &self,
+        controllers: &'a mut Controllers,
+        function: &Function,
+        allow_no_iommu: bool,
+    ) -> Result<&'a mut Driven, Problem> {
         let location = Location::Vfio { address: function.address.clone(), allow_no_iommu };
         let driven = self.controller(controllers, &function.address, &location)?;
         if Record::of(function)
@@ -210,7 +240,7 @@ impl NvmeDisks {
                 function.address
             )));
         }
-        driven.device(*nsid, name, uuid)
+        Ok(driven)
     }
 
     fn controller<'a>(
@@ -236,6 +266,16 @@ impl Driven {
         self.devices.retain(|device| device.strong_count() > 0);
         self.devices.push(Arc::downgrade(&device));
         Ok(device)
+    }
+
+    /// Opens each namespace, with a UUID that follows from the model and the serial number.
+    fn all_devices(&mut self, name: &str) -> Result<Namespaces, Problem> {
+        let (identity, mut all) = (self.controller.identity().clone(), Vec::new());
+        for id in self.controller.namespaces().iter().map(|namespace| namespace.id) {
+            let uuid = named_uuid(&format!("{}/{}#{id}", identity.model, identity.serial));
+            all.push((id, self.device(id, &format!("{name}/{id}"), uuid)?));
+        }
+        Ok(all)
     }
 
     fn is_in_use(&self) -> bool {
@@ -329,4 +369,12 @@ fn problem_of(error: &NvmeError) -> Problem {
 /// Puts the name of a disk before a message.
 fn about(name: &str) -> impl Fn(Problem) -> Problem {
     move |Problem { reason, message }| Problem::new(reason, format!("{name}: {message}"))
+}
+
+fn check_bound(function: &Function, name: &str, unsafe_no_iommu: bool) -> Result<(), Problem> {
+    requirements::check_machine(function, unsafe_no_iommu)?;
+    if function.has_driver(VFIO) {
+        return Ok(());
+    }
+    Err(not_bound(format!("the disk is not bound to vfio-pci: run `basaltd disk bind {name}`")))
 }

@@ -1,5 +1,4 @@
 //! `basaltd pool` as scripts see it: exit codes, and what is on standard output.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::path::Path;
 use std::process::{Command, Output};

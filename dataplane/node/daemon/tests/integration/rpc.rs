@@ -1,0 +1,217 @@
+//! Devices and stores of `basaltd serve` as a client of JSON-RPC sees them.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use basalt_nvmf_host::HostOptions;
+use basalt_nvmf_tcp::host::TcpHostOptions;
+use basalt_nvmf_tcp::host::blocking::Session;
+use basalt_nvmf_transport::{HostId, Nqn};
+use serde_json::{Value, json};
+
+const NQN: &str = "nqn.2026-01.storage.basalt:rpc";
+
+/// A daemon that works in a folder. Dropping it sends SIGKILL.
+struct Daemon {
+    child: Child,
+    socket: PathBuf,
+}
+
+impl Daemon {
+    /// Starts a daemon, or returns its log.
+    fn start(folder: &Path, flags: &[&str]) -> Result<Self, String> {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_basaltd"));
+        command.args(["serve", "--no-pin", "--rpc-socket=rpc"]).args(flags).current_dir(folder);
+        command.stdout(Stdio::piped()).stderr(fs::File::create(folder.join("log")).unwrap());
+        let mut daemon = Self { child: command.spawn().unwrap(), socket: folder.join("rpc") };
+        match BufReader::new(daemon.child.stdout.take().unwrap()).lines().next() {
+            Some(_) => Ok(daemon),
+            None => Err(fs::read_to_string(folder.join("log")).unwrap()),
+        }
+    }
+
+    /// Starts a daemon with the store `s` and its thin volume `v`.
+    fn with_store(folder: &Path) -> Self {
+        fs::File::create(folder.join("disk")).unwrap().set_len(128 << 20).unwrap();
+        let daemon = Self::start(folder, &[]).unwrap();
+        daemon.call("bdev_aio_create", json!({ "name": "D", "filename": "disk", "block_size": 4096 }));
+        daemon.call("bdev_lvol_create_lvstore", json!({ "bdev_name": "D", "lvs_name": "s" }));
+        let thin = json!({ "lvs_name": "s", "lvol_name": "v", "size": 8 << 20, "thin_provision": true });
+        daemon.call("bdev_lvol_create", thin);
+        daemon
+    }
+
+    fn call(&self, method: &str, params: Value) -> Value {
+        let response = request(&self.socket, method, params).unwrap();
+        response.get("result").unwrap_or_else(|| panic!("{method}: {response}")).clone()
+    }
+
+    fn refuses(&self, method: &str, params: Value, text: &str) {
+        let response = request(&self.socket, method, params).unwrap();
+        assert!(response["error"].to_string().contains(text), "{method}: {response}");
+    }
+
+    fn volume(&self, name: &str) -> Value {
+        self.call("bdev_get_bdevs", json!({ "name": name }))[0]["driver_specific"]["lvol"].take()
+    }
+
+    /// Saves the devices for `--json=saved`.
+    fn save(&self) {
+        let config = self.call("framework_get_config", json!({ "name": "bdev" }));
+        let saved = json!({ "subsystems": [{ "subsystem": "bdev", "config": config }] });
+        fs::write(self.socket.with_file_name("saved"), saved.to_string()).unwrap();
+    }
+
+    /// Serves devices as namespaces 1, 2 and so on, and connects to them.
+    fn connect(&self, names: &[&str]) -> Session {
+        let address: SocketAddr = TcpListener::bind("127.0.0.66:0").unwrap().local_addr().unwrap();
+        self.call("nvmf_create_transport", json!({ "trtype": "tcp" }));
+        self.call("nvmf_create_subsystem", json!({ "nqn": NQN, "allow_any_host": true }));
+        for name in names {
+            self.call("nvmf_subsystem_add_ns", json!({ "nqn": NQN, "namespace": { "bdev_name": name } }));
+        }
+        let at = json!({ "trtype": "tcp", "traddr": address.ip(), "trsvcid": address.port().to_string() });
+        self.call("nvmf_subsystem_add_listener", json!({ "nqn": NQN, "listen_address": at }));
+        let host = HostOptions::new(Nqn::new(NQN).unwrap(), Nqn::new(NQN).unwrap(), HostId([1; 16]));
+        Session::connect(&TcpHostOptions { address, host, digests: Default::default() }).unwrap()
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
+    }
+}
+
+fn exchange(socket: &Path, text: &str) -> Option<Value> {
+    let mut stream = UnixStream::connect(socket).ok()?;
+    stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    stream.write_all(text.as_bytes()).ok()?;
+    serde_json::from_str(&BufReader::new(stream).lines().next()?.ok()?).ok()
+}
+
+fn request(socket: &Path, method: &str, params: Value) -> Option<Value> {
+    exchange(socket, &json!({ "id": 1, "method": method, "params": params }).to_string())
+}
+
+#[test]
+fn the_socket_is_private_bounded_and_removed_at_the_end() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut daemon = Daemon::start(folder.path(), &[]).unwrap();
+    assert_eq!(fs::metadata(&daemon.socket).unwrap().permissions().mode() & 0o777, 0o600);
+    for endless in ["[".repeat(33), format!("{{{}", " ".repeat(1 << 20))] {
+        assert_eq!(exchange(&daemon.socket, &endless).unwrap()["error"]["code"], -32700);
+    }
+    let tuning = json!({ "method": "iobuf_set_options", "params": { "small_pool_count": 1 } });
+    let batch = json!([tuning, tuning, { "id": 1, "method": "framework_wait_init" }, 7]);
+    let responses = exchange(&daemon.socket, &batch.to_string()).unwrap();
+    assert!(responses[0]["result"] == true && responses[1]["error"]["code"] == -32600, "{responses}");
+    request(&daemon.socket, "spdk_kill_instance", json!({ "sig_name": "SIGTERM" }));
+    assert!(daemon.child.wait().unwrap().success() && !daemon.socket.exists());
+    assert_eq!(fs::read_to_string(folder.path().join("log")).unwrap().matches("small_pool_count").count(), 1);
+}
+
+#[test]
+fn the_daemon_refuses_by_name_and_leaves_a_store_of_spdk_as_it_is() {
+    let folder = tempfile::tempdir().unwrap();
+    let (daemon, mut image) = (Daemon::with_store(folder.path()), b"SPDKBLOB".to_vec());
+    assert!(Daemon::start(folder.path(), &[]).err().unwrap().contains("it is in use"));
+    daemon.refuses("bdev_raid_create", json!({}), "RAID");
+    daemon.refuses("bdev_malloc_create", json!({ "block_size": 512, "num_blocks": 8, "dif_type": 1 }), "DIF");
+    daemon.refuses("bdev_get_bdevs", json!({ "name": "s/w" }), "No such device");
+    let large = json!({ "lvs_name": "s", "lvol_name": "w", "size_in_mib": 999 });
+    daemon.refuses("bdev_lvol_create", large, "No space left");
+    daemon.refuses("bdev_set_qos_limit", json!({ "name": "D", "rw_ios_per_sec": 1 }), "limit its volumes");
+    image.resize(8 << 20, 0);
+    fs::write(folder.path().join("spdk"), &image).unwrap();
+    let disk = json!({ "name": "S", "filename": "spdk" });
+    daemon.refuses("bdev_aio_create", disk.clone(), "copy its volumes");
+    daemon.call("bdev_set_options", json!({ "bdev_auto_examine": false }));
+    daemon.call("bdev_aio_create", disk);
+    daemon.refuses(
+        "bdev_lvol_create_lvstore",
+        json!({ "bdev_name": "S", "lvs_name": "t" }),
+        "copy its volumes",
+    );
+    assert!(fs::read(folder.path().join("spdk")).unwrap() == image);
+}
+
+#[test]
+fn volumes_keep_their_data_names_and_parents_over_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let daemon = Daemon::with_store(folder.path());
+    let session = daemon.connect(&["s/v"]);
+    for (byte, name) in [(1, "a"), (2, "b"), (3, "c")] {
+        session.write(1, 0, &[byte; 4096]).unwrap();
+        daemon.call("bdev_lvol_snapshot", json!({ "lvol_name": "s/v", "snapshot_name": name }));
+    }
+    for bytes in [3 * 4096, 0] {
+        let stats = daemon.call("bdev_get_iostat", json!({ "name": "s/v", "reset_mode": "all" }));
+        assert_eq!(stats["bdevs"][0]["bytes_written"], bytes);
+    }
+    daemon.call("bdev_lvol_clone", json!({ "snapshot_name": "s/b", "clone_name": "copy" }));
+    assert_eq!(daemon.volume("s/b")["clones"], json!(["c", "copy"]));
+    daemon.call("bdev_set_qos_limit", json!({ "name": "s/copy", "r_mbytes_per_sec": 10 }));
+    daemon.refuses("bdev_lvol_inflate", json!({ "name": "s/v" }), "busy");
+    daemon.call("bdev_lvol_inflate", json!({ "name": "s/copy" }));
+    daemon.call("bdev_lvol_resize", json!({ "name": "s/copy", "size_in_mib": 12 }));
+    daemon.call("bdev_lvol_delete", json!({ "name": "s/b" }));
+    daemon.call("bdev_lvol_rename", json!({ "old_name": "s/a", "new_name": "first" }));
+    daemon.call("bdev_lvol_rename_lvstore", json!({ "old_name": "s", "new_name": "t" }));
+    assert_eq!(daemon.volume("t/c")["base_snapshot"], "first");
+    assert_eq!(daemon.volume("t/copy")["num_allocated_clusters"], 12);
+    daemon.call("nvmf_delete_subsystem", json!({ "nqn": NQN }));
+    let before = daemon.call("bdev_get_bdevs", Value::Null);
+    daemon.save();
+    drop(daemon);
+
+    let daemon = Daemon::start(folder.path(), &["--json=saved"]).unwrap();
+    assert_eq!(daemon.call("bdev_get_bdevs", Value::Null), before);
+    let session = daemon.connect(&["t/first", "t/copy", "t/v"]);
+    assert_eq!([1, 2, 3].map(|nsid| session.read(nsid, 0, 1).unwrap()[0]), [1, 2, 3]);
+    daemon.call("bdev_aio_delete", json!({ "name": "D" }));
+    session.read(3, 0, 1).unwrap_err();
+    daemon.call("bdev_uring_create", json!({ "name": "U", "filename": "disk" }));
+    daemon.call("bdev_lvol_delete_lvstore", json!({ "lvs_name": "t" }));
+    daemon.call("bdev_lvol_create_lvstore", json!({ "bdev_name": "U", "lvs_name": "t" }));
+    assert_eq!(daemon.call("bdev_lvol_get_lvols", Value::Null), json!([]));
+}
+
+#[test]
+fn a_store_loses_no_acknowledged_write_or_snapshot_to_sigkill() {
+    for writes in [1, 7, 40] {
+        let folder = tempfile::tempdir().unwrap();
+        let daemon = Daemon::with_store(folder.path());
+        daemon.save();
+        let (session, socket, (tell, told)) =
+            (daemon.connect(&["s/v"]), daemon.socket.clone(), mpsc::channel());
+        let snapshots = std::thread::spawn(move || {
+            let params = |name: &String| json!({ "lvol_name": "s/v", "snapshot_name": name });
+            let is_taken = |name: &String| request(&socket, "bdev_lvol_snapshot", params(name)).is_some();
+            told.iter().take_while(is_taken).collect::<Vec<_>>()
+        });
+        // Each write allocates a chunk, and none is flushed: a host that reconnects does not repeat them.
+        for byte in 1..=writes {
+            if byte % 7 == 0 {
+                tell.send(byte.to_string()).unwrap();
+            }
+            session.write(1, u64::from(byte) * 16, &[byte; 4096]).unwrap();
+        }
+        drop((daemon, tell));
+        let taken = snapshots.join().unwrap();
+        let daemon = Daemon::start(folder.path(), &["--json=saved"]).unwrap();
+        assert!(taken.iter().all(|name| daemon.volume(&format!("s/{name}"))["clones"][0].is_string()));
+        let session = daemon.connect(&["s/v"]);
+        for byte in 1..=writes {
+            assert!(session.read(1, u64::from(byte) * 16, 1).unwrap() == [byte; 4096], "{byte} of {writes}");
+        }
+    }
+}
