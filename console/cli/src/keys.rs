@@ -20,6 +20,7 @@ const NAMED_MAX: usize = 3;
 pub(crate) enum KeysCommand {
     /// List the keys, each with its family of volumes and snapshots
     #[default]
+    #[command(alias = "ls")]
     List,
     /// Replace a wrapping key; no data is rewritten
     Rotate {

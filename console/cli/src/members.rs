@@ -12,6 +12,7 @@ use crate::wait::{Poll, WaitArguments};
 #[derive(Debug, Subcommand)]
 pub(crate) enum MembersCommand {
     /// List the members
+    #[command(alias = "ls")]
     List,
     /// Add a member; start its process with an empty data directory
     Add(NewMemberArguments),

@@ -38,7 +38,8 @@ pub(crate) struct RebalanceArguments {
     /// Limit of all copies together in bytes per second; 0: none
     #[arg(long, value_name = "SIZE", default_value = "100Mi", value_parser = parse_bandwidth)]
     bandwidth: u64,
-    /// Difference in percentage points up to which the fills of two pools count as even
+    /// Difference in percentage points up to which the fills of two pools count as even; their numbers of
+    /// replicas may differ by as many percent
     #[arg(long, value_name = "PERCENT", default_value_t = PlanOptions::default().tolerance_percent,
         value_parser = clap::value_parser!(u8).range(1..=100))]
     tolerance: u8,
@@ -83,6 +84,7 @@ pub(crate) async fn run(client: &Client, asked: &RebalanceArguments, format: For
         let made = plan.insert(client.plan_rebalance(asked.options()).await?);
         if format == Format::Table {
             print_plan(made, asked);
+            print_unreplicated(client, made, asked).await?;
         }
         rebalance = None;
         if !asked.dry_run && !made.moves.is_empty() {
@@ -116,15 +118,6 @@ pub(crate) async fn run(client: &Client, asked: &RebalanceArguments, format: For
     let left = moves.filter(|view| view.stage != MoveStage::Done).count();
     ensure!(!asked.wait || left == 0, "{} not carried out: plan again", counted(left, "move"));
     Ok(())
-}
-
-/// Returns the line of `status` about a rebalance that runs.
-pub(crate) async fn status_line(client: &Client, level: FeatureLevel) -> anyhow::Result<Option<String>> {
-    if level < FeatureLevel::MAINTENANCE {
-        return Ok(None);
-    }
-    let running = client.balance().await?.rebalance.filter(|rebalance| !rebalance.has_ended());
-    Ok(running.map(|rebalance| summary(&rebalance)))
 }
 
 impl RebalanceArguments {
@@ -175,11 +168,16 @@ async fn follow(client: &Client, rebalance: &mut RebalanceView, format: Format) 
 }
 
 fn print_plan(plan: &RebalancePlan, asked: &RebalanceArguments) {
-    let mut pools = table(["pool", "capacity", "fill", "planned"]);
+    let mut pools = table(["pool", "capacity", "fill", "planned", "replicas"]);
     for PoolFill { pool, capacity, before, after } in &plan.pools {
         let percent =
             |taken: &Bytes| format!("{}%", u128::from(taken.0) * 100 / u128::from(capacity.0.max(1)));
-        pools.add_row([pool_name(pool), bytes(capacity.0), percent(before), percent(after)]);
+        let gain = |planned: &Move| match &planned.kind {
+            MoveKind::Replica { from, to, .. } => i32::from(to == pool) - i32::from(from == pool),
+            MoveKind::Target { .. } => 0,
+        };
+        let gained = format!("{:+}", plan.moves.iter().map(gain).sum::<i32>());
+        pools.add_row([pool_name(pool), bytes(capacity.0), percent(before), percent(after), gained]);
     }
     print_table(&pools, "no pool is in service");
     let mut nodes = table(["node", "targets", "planned"]);
@@ -193,11 +191,8 @@ fn print_plan(plan: &RebalancePlan, asked: &RebalanceArguments) {
         moves.add_row(describe(planned).into_iter().chain([size(planned)]));
     }
     print_line("");
-    print_table(&moves, "no move would make the cluster more even");
+    print_table(&moves, "no allowed move would make the cluster more even");
     if plan.moves.is_empty() {
-        if !asked.unreplicated && asked.options().pools {
-            print_line("volumes with one replica move only with --unreplicated");
-        }
         return;
     }
     let data = total(plan.moves.iter());
@@ -211,6 +206,24 @@ fn print_plan(plan: &RebalancePlan, asked: &RebalanceArguments) {
     }
 }
 
+/// Says what `--unreplicated` would do, if it would add moves.
+async fn print_unreplicated(
+    client: &Client,
+    plan: &RebalancePlan,
+    asked: &RebalanceArguments,
+) -> anyhow::Result<()> {
+    if !asked.unreplicated && asked.options().pools {
+        let moves = client.plan_rebalance(PlanOptions { unreplicated: true, ..asked.options() }).await?.moves;
+        if moves.len() > plan.moves.len() {
+            let moves = counted(moves.len(), "move");
+            print_line(&format!(
+                "volumes with one replica move only with --unreplicated, which plans {moves}"
+            ));
+        }
+    }
+    Ok(())
+}
+
 fn print_progress(rebalance: &RebalanceView) {
     let mut moves = table(["volume", "move", "from", "to", "size", "state"]);
     for view in &rebalance.moves {
@@ -221,7 +234,7 @@ fn print_progress(rebalance: &RebalanceView) {
 }
 
 /// Returns the progress in one line, with the first obstacle.
-fn summary(rebalance: &RebalanceView) -> String {
+pub(crate) fn summary(rebalance: &RebalanceView) -> String {
     let count = |is: fn(&MoveStage) -> bool| rebalance.moves.iter().filter(|view| is(&view.stage)).count();
     let mut line = format!(
         "rebalance: {}: {} of {} done, {} of {} copied",

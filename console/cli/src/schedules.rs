@@ -1,7 +1,10 @@
-//! `schedules`, and their lines in `status`. Only Kubernetes knows the schedules.
+//! `schedules`. Only Kubernetes knows the schedules.
+
+use std::sync::Arc;
 
 use anyhow::{bail, ensure};
 use basalt_crds::Schedule;
+use basalt_problems::Object;
 use basalt_ui::ScheduleView;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, ApiResource, DynamicObject, ListParams};
@@ -21,11 +24,15 @@ pub(crate) async fn list(settings: &Settings, name: Option<String>, format: Form
         eprintln!("kubectl-basalt: this cluster has no Schedule CRD; upgrade Basalt to use schedules");
         Vec::new()
     });
-    if let Some(name) = name {
+    let exists = |name: &String| schedules.iter().any(|schedule| schedule.name == *name);
+    if let Some(name) = name.filter(|name| !crate::listing::is_verb(name) || exists(name)) {
         schedules.retain(|schedule| schedule.name == name);
         if schedules.is_empty() {
             bail!("there is no schedule {name}; `kubectl basalt schedules` lists them");
         }
+    }
+    if let Some(targets) = settings.read_optional("backup targets", targets).await {
+        schedules.iter_mut().for_each(|schedule| schedule.set_targets(Arc::clone(&targets)));
     }
     let now = Timestamp::now();
     if format == Format::Json {
@@ -49,10 +56,11 @@ pub(crate) async fn list(settings: &Settings, name: Option<String>, format: Form
     Ok(())
 }
 
-/// Returns a line for each problem of a schedule; none if the schedules cannot be read.
-pub(crate) async fn problems(settings: &Settings) -> Vec<String> {
-    let schedules = settings.read_optional("schedules", read).await.unwrap_or_default();
-    schedules.iter().flat_map(|schedule| schedule.problems(Timestamp::now())).collect()
+async fn targets(kubernetes: &Kubernetes) -> Result<Option<Arc<[Object]>>, KubeError> {
+    let mut all = Vec::new();
+    let mut add = |object| all.push(Object::of("BackupTarget", &json!(object)));
+    crate::problems::visit(kubernetes, ("BackupTarget", "backuptargets"), &mut add).await?;
+    Ok(Some(all.into()))
 }
 
 /// Returns `None` if the cluster lacks the CRD.

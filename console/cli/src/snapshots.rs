@@ -2,13 +2,15 @@
 
 use anyhow::Context as _;
 use basalt_client::Client;
-use basalt_model::{Snapshot, SnapshotName};
+use basalt_model::{RunningTime, Snapshot, SnapshotName, Timestamp};
+use basalt_problems::Records;
 use serde_json::json;
 
 use crate::claims::{self, Claims};
 use crate::cluster::{snapshot_phase, snapshot_used};
 use crate::groups::Groups;
-use crate::output::{Format, bytes, print_json, print_table, table};
+use crate::output::{Format, bytes, print_json, print_table, table, time};
+use crate::pending::Pending;
 use crate::settings::Settings;
 use crate::space::Space;
 use crate::{document, integrity};
@@ -20,15 +22,27 @@ pub(crate) async fn list(
     name: Option<String>,
     format: Format,
 ) -> anyhow::Result<()> {
+    let name = crate::listing::name(name, async |name| client.get_snapshot(&name).await).await?;
+    let mut pending = Pending::default();
     let snapshots = match name {
         Some(name) => {
             let name: SnapshotName = name.parse()?;
             let snapshot = client.get_snapshot(&name).await?;
+            if snapshot.is_none()
+                && Pending::show(client, settings, "Snapshot", name.as_str(), format).await?
+            {
+                return Ok(());
+            }
             vec![snapshot.with_context(|| {
                 format!("there is no snapshot {name}; `kubectl basalt snapshots` lists them")
             })?]
         }
-        None => client.snapshots().all().await?.items,
+        None => {
+            let snapshots = client.snapshots().all().await?.items;
+            let records = Records { snapshots: &snapshots, ..Records::default() };
+            pending = Pending::read(client, settings, "Snapshot", records).await?;
+            snapshots
+        }
     };
     let claims = Claims::if_known(settings).await;
     let groups = Groups::if_known(settings, &snapshots).await;
@@ -42,15 +56,19 @@ pub(crate) async fn list(
             space.add_to(document, snapshot.id)
         };
         let snapshots = snapshots.iter().map(document).collect::<Vec<_>>();
-        return print_json(&json!({ "snapshots": snapshots }));
+        return print_json(&pending.add_to(json!({ "snapshots": snapshots })));
     }
     let mut shown = table([
         "name", "phase", "volume", "size", "used", "node", "pool", "id", "copies", "claim", "group", "frees",
+        "taken", "age",
     ]);
-    for snapshot in &snapshots {
+    let (mut sorted, now) = (Vec::from_iter(&snapshots), integrity::now());
+    sorted.sort_by_key(|&snapshot| (&snapshot.volume, snapshot.taken_at.unwrap_or(now), &snapshot.name));
+    for snapshot in sorted {
+        let [taken, age] = times(snapshot.taken_at, now);
         shown.add_row([
             snapshot.name.to_string(),
-            integrity::with_damage(snapshot_phase(&snapshot.state), snapshot.integrity.as_ref()),
+            phase(snapshot),
             snapshot.volume.to_string(),
             bytes(snapshot.size.0),
             snapshot_used(snapshot).map(bytes).unwrap_or_default(),
@@ -61,14 +79,42 @@ pub(crate) async fn list(
             claim(snapshot).unwrap_or_default().to_owned(),
             groups.cell(snapshot),
             space.cell(snapshot.id, |space| space.exclusive),
+            taken,
+            age,
         ]);
     }
-    print_table(&shown, "there are no snapshots");
+    print_table(&shown, &pending.none("snapshots"));
+    pending.print_below();
     Ok(())
+}
+
+/// Phase of a snapshot. `Imported` marks the data of a standby or restore.
+fn phase(snapshot: &Snapshot) -> String {
+    let phase = integrity::with_damage(snapshot_phase(&snapshot.state), snapshot.integrity.as_ref());
+    if snapshot.import.is_some() { phase + ",Imported" } else { phase }
 }
 
 /// Number of complete copies of a snapshot, and the progress of the others.
 fn copies(snapshot: &Snapshot) -> String {
     let complete = snapshot.replication.as_ref().map_or(1, |set| set.members().count());
     snapshot.copy_progress().map_or_else(|| complete.to_string(), |words| format!("{complete}, {words}"))
+}
+
+/// Time and age of a snapshot; empty until it is taken.
+fn times(taken_at: Option<Timestamp>, now: Timestamp) -> [String; 2] {
+    let age = |at: Timestamp| RunningTime(now.0.saturating_sub(at.0).max(1)).in_words().replace(' ', "");
+    taken_at.map(|at| [time(at.0), age(at)]).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_shows_its_time_and_age_also_beside_a_slow_clock() {
+        let at = Some(Timestamp(86_400_500));
+        assert_eq!(times(at, Timestamp(91_801_000)), ["1970-01-02T00:00:00Z", "1h30m"]);
+        assert_eq!(times(at, Timestamp(0))[1], "1s");
+        assert_eq!(times(None, Timestamp(0)), ["", ""]);
+    }
 }

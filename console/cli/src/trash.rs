@@ -6,12 +6,13 @@ use basalt_model::{Mutation, RunningTime, TrashItem, VolumeId};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::output::{Format, bytes, counted, print_json, print_line, print_table, table};
+use crate::output::{Format, bytes, counted, print_json, print_line, print_table, table, time};
 use crate::wait::{Poll, WaitArguments};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TrashCommand {
     /// List deleted data that can be restored, and for how long
+    #[command(alias = "ls")]
     List,
     /// Erase deleted data now; this cannot be undone
     Purge {
@@ -47,7 +48,7 @@ async fn list(client: &Client, format: Format) -> anyhow::Result<()> {
         let items = trash.iter().map(document).collect::<Vec<_>>();
         return print_json(&json!({ "trash": items, "retentionSeconds": retention.0 / 1_000 }));
     }
-    let mut shown = table(["id", "name", "kind", "size", "node", "pool", "remaining"]);
+    let mut shown = table(["id", "name", "kind", "size", "node", "pool", "remaining", "deleted"]);
     for item in &trash {
         shown.add_row([
             item.id.to_string(),
@@ -57,6 +58,7 @@ async fn list(client: &Client, format: Format) -> anyhow::Result<()> {
             item.placement.node.to_string(),
             item.placement.pool.to_string(),
             if item.purging { "being purged".to_owned() } else { item.remaining.in_words() },
+            time(item.deleted_at.0),
         ]);
     }
     print_table(&shown, &format!("the trash is empty; {}", kept_for(retention)));

@@ -26,6 +26,11 @@ pub(crate) struct TakeoverArguments {
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum VolumeCommand {
+    /// List the volumes
+    List {
+        /// Only this volume, the volume of NAMESPACE/CLAIM, or those of NAMESPACE/
+        name: Option<String>,
+    },
     /// Show the paths, replicas, limits and integrity of a volume
     Show {
         /// The volume, or its claim as NAMESPACE/CLAIM
@@ -76,13 +81,14 @@ pub(crate) async fn run(
     let list = |name: &str| cluster::volumes(client, settings, Some(name.to_owned()), format);
     let resolve = async |name: String| claims::resolve_with_claim(settings, &name).await;
     match command {
+        VolumeCommand::List { name } => list(name.as_deref().unwrap_or("list")).await,
         VolumeCommand::Show { name: None } => list("show").await,
         VolumeCommand::Move { name: None, .. } => list("move").await,
         VolumeCommand::Scrub { name: None, .. } => list("scrub").await,
         VolumeCommand::Recover { name: None, .. } => list("recover").await,
         VolumeCommand::Show { name: Some(name) } => {
             let (name, claims) = resolve(name).await?;
-            let volume = cluster::volume_or_show_standby(client, settings, &name, format).await?;
+            let volume = cluster::volume_or_show_object(client, settings, &name, format).await?;
             let Some(volume) = volume else { return Ok(()) };
             show(client, &volume, &claims, format).await
         }

@@ -9,15 +9,18 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::manifest::{self, merge, merge_with_zone, present};
-use super::{Edit, Kind, Options, Request};
+use super::{Edit, Kind, Options, Request, files};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Without Kubernetes: create or change the StorageNodes, Volumes and Snapshots of a file
+    /// Without Kubernetes: create or change the StorageNodes, Volumes and Snapshots of manifests
     Apply {
-        /// Manifests as YAML or JSON; - is standard input. A field that is left out keeps its value
-        #[arg(short = 'f', long, value_name = "FILE")]
-        filename: PathBuf,
+        /// Files or folders with YAML or JSON; - is standard input. A field that is left out keeps its value
+        #[arg(short = 'f', long, value_name = "PATH", required = true, num_args = 1..)]
+        filename: Vec<PathBuf>,
+        /// Read subfolders too
+        #[arg(short = 'R', long)]
+        recursive: bool,
         /// Allow the removal of pools, disks and replicas
         #[arg(long)]
         allow_removal: bool,
@@ -196,8 +199,8 @@ pub(super) struct Deletion {
 impl Command {
     pub(super) fn into_wish(self) -> anyhow::Result<(Wish, Options)> {
         Ok(match self {
-            Self::Apply { filename, allow_removal, options } => {
-                (Wish::Put(manifest::read(&filename, allow_removal)?), options)
+            Self::Apply { filename, recursive, allow_removal, options } => {
+                (Wish::Put(files::read(&filename, recursive, allow_removal)?), options)
             }
             Self::Create(Create::Node(flags)) => flags.into_wish(false, Vec::new(), Vec::new()),
             Self::Change(Change::Node { flags, remove_disk, remove_pool }) => {

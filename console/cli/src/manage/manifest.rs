@@ -1,6 +1,4 @@
-//! Manifests: reading them, merging them into a `spec`, and checking one as an apiserver would.
-
-use std::path::Path;
+//! Manifests: parsing them, merging them into a `spec`, and checking one as an apiserver would.
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use basalt_crds::{GROUP, VERSION, ZONE_LABEL};
@@ -13,29 +11,35 @@ use serde_json::{Value, json};
 
 use super::{Kind, Request};
 
-/// Largest file that is read. A larger one is refused.
-const FILE_BYTES_MAX: u64 = 64 << 20;
-
-/// Reads the manifests of a file, or of standard input for `-`.
-pub(super) fn read(path: &Path, allows_removal: bool) -> anyhow::Result<Vec<Request>> {
-    let bytes = match path.to_str() {
-        Some("-") => basalt_input::read_from(std::io::stdin(), FILE_BYTES_MAX),
-        _ => basalt_input::read(path, FILE_BYTES_MAX),
-    };
-    let text = bytes.and_then(|bytes| basalt_input::text(&bytes));
-    let text = text.with_context(|| format!("cannot read {}", path.display()))?;
-    parse(&text, allows_removal).with_context(|| format!("cannot use {}", path.display()))
+/// Parses YAML documents; JSON is one. A list, as `kubectl get` writes it, stands for its items.
+pub(super) fn parse(text: &str, allows_removal: bool) -> anyhow::Result<Vec<Request>> {
+    requests(text, allows_removal).map_err(|error| match basalt_input::lookalike_in_file(text) {
+        Some(found) => anyhow!("{error:#}; {found}"),
+        None => error,
+    })
 }
 
-/// Parses YAML documents; JSON is one.
-pub(super) fn parse(text: &str, allows_removal: bool) -> anyhow::Result<Vec<Request>> {
+fn requests(text: &str, allows_removal: bool) -> anyhow::Result<Vec<Request>> {
     let documents: Vec<Value> = serde_saphyr::from_str_multiple(text).map_err(syntax)?;
-    let documents = documents.into_iter().filter(|document| !document.is_null()).zip(1..);
-    let requests = documents.map(|(document, number)| {
-        request(&document, allows_removal).with_context(|| format!("document {number}"))
-    });
-    let requests = requests.collect::<anyhow::Result<Vec<_>>>()?;
-    ensure!(!requests.is_empty(), "it holds no StorageNode, Volume or Snapshot");
+    let mut requests = Vec::new();
+    for (document, number) in documents.iter().filter(|document| !document.is_null()).zip(1..) {
+        requests.extend(flattened(document, allows_removal).with_context(|| format!("document {number}"))?);
+    }
+    Ok(requests)
+}
+
+/// Returns the request of an object, or those of a list. The parser bounds the depth.
+fn flattened(document: &Value, allows_removal: bool) -> anyhow::Result<Vec<Request>> {
+    if !matches!(document["kind"].as_str(), Some("List" | "StorageNodeList" | "VolumeList" | "SnapshotList"))
+    {
+        return Ok(vec![request(document, allows_removal)?]);
+    }
+    let mut requests = Vec::new();
+    for (item, number) in
+        document["items"].as_array().context("items is missing, or is no list")?.iter().zip(1..)
+    {
+        requests.extend(flattened(item, allows_removal).with_context(|| format!("item {number}"))?);
+    }
     Ok(requests)
 }
 

@@ -5,6 +5,7 @@
 //! resource, a [`Request`] edits that, the resource's own rules check the result, and the operator's
 //! conversion turns it back. The difference is a [`Step`]. All steps are planned before the first is sent.
 
+mod files;
 mod flags;
 mod manifest;
 mod node;
@@ -13,7 +14,7 @@ mod snapshot;
 mod tests;
 mod volume;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail, ensure};
 use basalt_client::Client;
@@ -133,6 +134,17 @@ impl Step {
         }
     }
 
+    /// Returns the object that this step makes a new one from.
+    fn source(&self) -> Option<(Kind, &str)> {
+        match (self.action(), self.kind) {
+            (Action::Created, Kind::Volume) => {
+                Some((Kind::Snapshot, self.after["source"]["snapshot"].as_str()?))
+            }
+            (Action::Created, Kind::Snapshot) => Some((Kind::Volume, self.after["volume"].as_str()?)),
+            _ => None,
+        }
+    }
+
     /// Returns the step for people: one line, and one more for each field that changes.
     fn words(&self, dry_run: bool) -> String {
         let (noun, action) = (self.kind.noun(), self.action());
@@ -213,7 +225,7 @@ fn check_unowned(owner: Option<&ObjectUid>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Plans the requests. Nodes come first; the others keep their order, since each kind can need the other.
+/// Plans the requests. Nodes come first.
 async fn plan(client: &Client, mut requests: Vec<Request>) -> anyhow::Result<Vec<Step>> {
     requests.sort_by_key(|request| request.kind != Kind::Node);
     let (mut steps, mut seen) = (Vec::new(), BTreeSet::new());
@@ -229,7 +241,26 @@ async fn plan(client: &Client, mut requests: Vec<Request>) -> anyhow::Result<Vec
         };
         steps.push(step.await.with_context(|| format!("{noun} {name}"))?);
     }
-    Ok(steps)
+    Ok(sources_first(steps))
+}
+
+/// Moves the creation of a volume or snapshot before those that are made from it, since the files of a folder
+/// come by name. Other steps keep their order, and so does a cycle: it may bring a deleted snapshot back.
+fn sources_first(steps: Vec<Step>) -> Vec<Step> {
+    let created = steps.iter().zip(0..).filter(|(step, _)| step.action() == Action::Created);
+    let created: BTreeMap<_, usize> =
+        created.map(|(step, at)| ((step.kind, step.name.as_str()), at)).collect();
+    let sources = Vec::from_iter(steps.iter().map(|step| created.get(&step.source()?).copied()));
+    let (mut waiting, mut ordered) = (Vec::from_iter(steps.into_iter().map(Some)), Vec::new());
+    for first in 0..waiting.len() {
+        let chain = std::iter::successors(Some(first), |at| sources[*at].filter(|at| waiting[*at].is_some()));
+        let mut chain = Vec::from_iter(chain.take(sources.len() + 1));
+        if chain.len() > sources.len() {
+            chain.truncate(1);
+        }
+        ordered.extend(chain.into_iter().rev().filter_map(|at| waiting[at].take()));
+    }
+    ordered
 }
 
 async fn plan_deletion(client: &Client, deletion: &flags::Deletion) -> anyhow::Result<Step> {

@@ -7,8 +7,8 @@ use anyhow::{Context as _, bail, ensure};
 use basalt_client::{Client, Reason};
 use basalt_crds::{StorageNode, format_bytes};
 use basalt_model::{
-    Cores, DiskDriver, DiskHealth, Mutation, Node, NodeName, NodeSpec, Placement, PoolHealth, PoolLayout,
-    PoolName, RunningTime, Transport,
+    Cores, DiskDriver, DiskHealth, DiskPath, Mutation, Node, NodeName, NodeSpec, Placement, PoolHealth,
+    PoolLayout, PoolName, Problem, RunningTime, Transport,
 };
 use serde_json::{Value, json};
 
@@ -201,10 +201,10 @@ pub(super) fn unready(node: &Node) -> Option<(String, bool)> {
             let disk = seen.and_then(|seen| seen.disks.get(path));
             let problem = disk.and_then(|disk| disk.problem.as_ref());
             if let Some(problem) = problem.filter(|problem| REFUSED.contains(&problem.reason.as_str())) {
-                return Some((crate::problems::of_disk(path, Some(problem)), true));
+                return Some((of_disk(path, Some(problem)), true));
             }
             if !disk.is_some_and(|disk| matches!(disk.health, DiskHealth::Online | DiskHealth::Suspected)) {
-                reasons.push(crate::problems::of_disk(path, problem));
+                reasons.push(of_disk(path, problem));
             }
         }
         if !seen.is_some_and(|seen| seen.health == PoolHealth::Online && seen.other_disks().is_none()) {
@@ -218,4 +218,10 @@ pub(super) fn unready(node: &Node) -> Option<(String, bool)> {
         reasons.push(format!("it does not listen on {}{why}", closed.bind));
     }
     reasons.into_iter().next().map(|why| (why, false))
+}
+
+/// Describes a disk that is not online. The daemon begins many messages with the path, which is not repeated.
+fn of_disk(path: &DiskPath, problem: Option<&Problem>) -> String {
+    let Some(Problem { reason, message }) = problem else { return format!("disk {path}: not online") };
+    format!("disk {path}: {reason}: {}", message.strip_prefix(&format!("{path}: ")).unwrap_or(message))
 }

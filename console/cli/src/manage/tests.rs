@@ -9,13 +9,17 @@ use crate::document::tests::{a_node, a_volume};
 const HOST: &str = "nqn.2014-08.org.example:a";
 
 fn command(words: &[&str]) -> Request {
+    requests(words).unwrap().remove(0)
+}
+
+fn requests(words: &[&str]) -> anyhow::Result<Vec<Request>> {
     #[derive(clap::Parser)]
     struct Line {
         #[command(subcommand)]
         command: Command,
     }
-    match Line::parse_from([&["basalt"], words].concat()).command.into_wish().unwrap().0 {
-        flags::Wish::Put(mut requests) => requests.remove(0),
+    match Line::parse_from([&["basalt"], words].concat()).command.into_wish()?.0 {
+        flags::Wish::Put(requests) => Ok(requests),
         flags::Wish::Delete(_) => panic!("{words:?} is a deletion"),
     }
 }
@@ -104,7 +108,10 @@ fn a_bad_spec_is_refused_with_its_field() {
 fn a_bad_file_is_refused_with_its_document() {
     let start = "apiVersion: basalt.storage/v1alpha1\nkind: Volume\n";
     for (text, words) in [
-        (String::new(), "holds no"),
+        ("kind: List".to_owned(), "items is missing"),
+        ("{kind: List, items: [{kind: Pod}]}".to_owned(), "document 1: item 1: kind must be"),
+        (format!("{start}spec:\n\u{a0}\u{a0}size: 1Gi"), "line 4 has a no-break space"),
+        (format!("{start}spec:\u{a0}1\nstatus: 1"), "line 3 has a no-break space"),
         ("a: [".to_owned(), "cannot parse"),
         ("7".to_owned(), "kind must be"),
         (format!("{start}spec: {{}}"), "metadata.name"),
@@ -239,4 +246,59 @@ fn sockets_keep_their_nodes_and_their_protocol_until_those_are_changed() {
         let after = volume::change(&applied("Volume", spec), &volume).unwrap().after;
         assert_eq!((&after["transport"], &after["vhost"]["nodes"]), (&json!(transport), &nodes));
     }
+}
+
+#[test]
+fn apply_takes_folders_lists_and_several_paths() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+    let volume = |name: &str| {
+        let metadata = json!({ "name": name });
+        json!({ "apiVersion": "basalt.storage/v1alpha1", "kind": "Volume", "metadata": metadata, "spec": {} })
+    };
+    std::fs::create_dir_all(at("sub/empty")).unwrap();
+    std::os::unix::fs::symlink(folder.path(), at("sub/cycle")).unwrap();
+    for (file, content) in [
+        ("2.json", json!({ "apiVersion": "v1", "kind": "List", "items": [volume("b"), volume("c")] })),
+        ("1.yaml", volume("a")),
+        ("blank.yaml", Value::Null),
+        (".#1.yaml", volume("lock")),
+        ("other.txt", volume("e")),
+        ("sub/3.YML", volume("d")),
+    ] {
+        std::fs::write(at(file), content.to_string()).unwrap();
+    }
+    let names = |words: &[&str]| {
+        let found = requests(&[&["apply", "-f"], words].concat());
+        found.map(|all| String::from_iter(all.into_iter().map(|request| request.name)))
+    };
+    assert_eq!(names(&[&at("")]).unwrap(), "abc");
+    assert_eq!(names(&[&at(""), "-R"]).unwrap(), "abcd");
+    assert_eq!(names(&[&at("other.txt"), "-f", &at("sub"), &at("1.yaml")]).unwrap(), "eda");
+    for (path, words) in [("blank.yaml", "holds no"), ("sub/empty", "--recursive"), ("no", "cannot read")] {
+        assert!(refusal(names(&[&at("1.yaml"), &at(path)])).contains(words), "{path}");
+    }
+}
+
+#[test]
+fn a_source_is_created_before_what_is_made_from_it() {
+    let volume = |name: &str, spec| Step { name: name.to_owned(), ..created(spec).unwrap() };
+    let snapshot = |of: &str| Step {
+        kind: Kind::Snapshot,
+        after: json!({ "volume": of }),
+        ..volume("s", "{size: 1Gi}")
+    };
+    let (plain, clone) =
+        (|name| volume(name, "{size: 1Gi}"), || volume("c", "{size: 1Gi, source: {snapshot: s}}"));
+    let order = |steps| String::from_iter(sources_first(steps).into_iter().map(|step| step.name));
+    assert_eq!(order(vec![plain("a"), clone(), plain("b"), snapshot("v"), plain("v")]), "avscb");
+    assert_eq!(order(vec![snapshot("c"), clone()]), "sc");
+}
+
+#[test]
+fn a_small_size_without_a_unit_gets_a_warning() {
+    let warning = |size: Value| volume::missing_unit(&serde_json::from_value(size).unwrap());
+    assert!(warning(json!(10)).unwrap().ends_with("write 10Gi"));
+    assert!(warning(json!("1.5")).unwrap().ends_with("write 1.5Gi"));
+    assert_eq!([json!(1_048_576), json!("10Gi"), json!("4Ki")].map(warning), [None, None, None]);
 }

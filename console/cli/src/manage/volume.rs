@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::manifest::{checked, present};
 use super::{Request, Step, check_unowned};
 use crate::document::why;
+use crate::output::print_warning;
 use crate::wait::{self, Poll, WaitArguments};
 
 /// Fields that mean something only with an operator, and their remedies.
@@ -146,7 +147,22 @@ fn converted(request: &Request, spec: &Value) -> anyhow::Result<(crds::Volume, V
     }
     let object: crds::Volume = checked(&request.name, spec)?;
     let spec = basalt_plan::volume_spec(&object.spec)?;
+    if let Some(warning) = missing_unit(&object.spec.size) {
+        print_warning(&format!("volume {}: {warning}", request.name));
+    }
     Ok((object, spec))
+}
+
+/// Returns a warning for a plain number below the smallest volume. The chart's `size-policy.yaml` gives the
+/// same one in Kubernetes.
+pub(super) fn missing_unit(size: &crds::Size) -> Option<String> {
+    let is_plain = size.to_string().chars().all(|character| character.is_ascii_digit() || character == '.');
+    (is_plain && size.exact_bytes()? < Volume::SIZE_UNIT.0).then(|| {
+        format!(
+            "spec.size {size} has no unit, so it counts bytes and the volume gets 1Mi: for gibibytes, write \
+             {size}Gi"
+        )
+    })
 }
 
 pub(super) async fn plan_deletion(

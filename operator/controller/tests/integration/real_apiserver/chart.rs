@@ -266,6 +266,7 @@ async fn the_installer_works_with_the_charts_permissions() {
         the_node_service_changes_only_its_fields(&fixture);
         a_storage_node_gets_its_zone(&fixture);
         a_storage_node_follows_its_machine(&fixture, &address);
+        a_size_without_a_unit_gets_a_warning(&fixture);
         uninstall_waits_for_detach(&fixture);
     });
     install::run(installation, async { user.await.unwrap() }).await.unwrap();
@@ -379,6 +380,17 @@ fn a_storage_node_follows_its_machine(fixture: &Fixture, address: &str) {
         &["patch", "bsc", "basalt", "--type=merge", "--patch", &rules("127.1.0.0/24").to_string()],
     );
     until_printed(fixture, recorded, |said| said == "127.1.0.7");
+}
+
+fn a_size_without_a_unit_gets_a_warning(fixture: &Fixture) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let start = "apiVersion: basalt.storage/v1alpha1\nkind: Volume\nmetadata: {name: small}";
+    for (size, warns) in [("10", true), ("'10'", true), ("10Gi", false), ("1048576", false)] {
+        std::fs::write(&file, format!("{start}\nspec: {{size: {size}}}")).unwrap();
+        until_printed(fixture, &format!("create --dry-run=server -f {}", file.path().display()), |said| {
+            said.contains("small created") && said.contains("has no unit") == warns
+        });
+    }
 }
 
 /// Deletes as Argo CD does: without hooks, in the foreground, the last sync wave first.

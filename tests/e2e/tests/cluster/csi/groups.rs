@@ -73,6 +73,9 @@ pub(crate) fn keep_the_order_of_writes(cluster: &Cluster) {
     assert!(table > 0 && (table..=table + 1).contains(&log), "the log is at {log}, and the table at {table}");
     let listed = cluster.basalt(&["snapshots", &ids[0]]).unwrap();
     assert!(listed.contains("GROUP"), "{listed}");
+    let all = cluster.basalt(&["snapshot", "list"]).unwrap();
+    assert!(all.contains("TAKEN") && ids.iter().all(|id| all.contains(id.as_str())), "{all}");
+    assert!(cluster.basalt(&["snapshot", "--", "list"]).is_err(), "no snapshot has this name");
 
     let mut delete = |ids: &[String]| {
         let request = v1::DeleteVolumeGroupSnapshotRequest {
