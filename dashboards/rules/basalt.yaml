@@ -316,7 +316,8 @@ groups:
 - name: basalt-operator
   rules:
   - alert: BasaltOperatorNotLeading
-    expr: (sum(basalt_operator_leader) or vector(0)) == 0
+    # The control plane counts the problems only if its nodes have no operator.
+    expr: (sum(basalt_operator_leader) or vector(0)) == 0 unless on () (basalt_problems and on (instance) basalt_node_up)
     for: 1m
     labels: {severity: critical}
     annotations:
@@ -352,6 +353,15 @@ groups:
     annotations:
       summary: '{{ $value }} objects cannot be put into effect'
       description: '`kubectl get basalt` shows which; their conditions say why.'
+- name: basalt-problems
+  rules:
+  - alert: BasaltProblem
+    expr: sum by (reason) (basalt_problems) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The cluster has a problem with the reason {{ $labels.reason }}'
+      description: '`kubectl basalt status` names its cause, what it affects, and the remedy.'
 - name: basalt-schedules
   rules:
   - alert: BasaltScheduleLate

@@ -253,6 +253,28 @@ tests:
     exp_samples:
     - {labels: 'ALERTS{alertname="BasaltObjectsWait",alertstate="firing",severity="warning"}', value: 1}
 
+- name: a problem lasts and gets worse, and another one ends
+  interval: 1m
+  input_series:
+  - {series: 'basalt_problems{severity="warning"}', values: '0x20'}
+  - {series: 'basalt_problems{severity="warning",reason="NoRoom"}', values: '1x10 stale'}
+  - {series: 'basalt_problems{severity="warning",reason="DiskErrors"}', values: '1x10 stale'}
+  - {series: 'basalt_problems{severity="critical",reason="DiskErrors"}', values: '_x11 1x9'}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="BasaltProblem",alertstate="firing"}', eval_time: 14m, exp_samples: []}
+  - expr: 'ALERTS{alertname="BasaltProblem"}'
+    eval_time: 16m
+    exp_samples:
+    - {labels: 'ALERTS{alertname="BasaltProblem",alertstate="firing",reason="DiskErrors",severity="warning"}', value: 1}
+
+- name: a cluster without Kubernetes misses no operator
+  interval: 1m
+  input_series:
+  - {series: 'basalt_problems{instance="c",severity="warning"}', values: '0x5'}
+  - {series: 'basalt_node_up{instance="c",node="n"}', values: '1x5'}
+  alert_rule_test:
+  - {alertname: BasaltOperatorNotLeading, eval_time: 4m, exp_alerts: []}
+
 - name: metadata of a pool rots
   interval: 15s
   input_series:

@@ -1,4 +1,4 @@
-//! Caches of pools, as a table, as JSON and as problems.
+//! Caches of pools, as a table and as JSON.
 
 use basalt_model::{CacheObserved, CacheState, Node, PoolName};
 use basalt_plan::{cache_resource, cache_status};
@@ -36,16 +36,6 @@ pub(crate) fn document(node: &Node, pool: &PoolName) -> Option<Value> {
             "cleanedBytesPerSecond": seen.map(|seen| seen.cleaned_per_second),
             "problem": problem(seen.and_then(|seen| seen.problem.as_ref())),
         })
-    })
-}
-
-/// Returns a line for each offline cache. A lost cache is listed as the problem of its pool.
-pub(crate) fn problems(node: &Node) -> impl Iterator<Item = String> {
-    let offline =
-        reported(node).filter(|(_, seen)| seen.state == CacheState::Offline && node.liveness.is_live());
-    offline.map(|(pool, seen)| {
-        let why = seen.problem.as_ref().map_or("the pool serves without its cache", |it| &it.message);
-        format!("node {}, pool {pool}: CacheOffline: {why}", node.name)
     })
 }
 
@@ -91,11 +81,19 @@ mod tests {
             problem: None,
         });
         assert_eq!(document(&node, &pool).unwrap()["state"], "Unknown");
-        assert_eq!(problems(&node).count(), 0);
+        let is_listed = |node: &Node| {
+            let records =
+                basalt_problems::Records { nodes: std::slice::from_ref(node), ..Default::default() };
+            records
+                .findings()
+                .iter()
+                .any(|it| it.line().starts_with("node node-1, pool fast: CacheOffline: "))
+        };
+        assert!(!is_listed(&node));
         node.liveness = Liveness::Live { since: Timestamp(1) };
         assert_eq!(document(&node, &pool).unwrap()["dirtyBytes"], 7);
         let row = rows(&node).next().unwrap();
         assert_eq!([&row[2], &row[3], &row[6]], ["Offline", "WriteBack", "93%"]);
-        assert!(problems(&node).next().unwrap().starts_with("node node-1, pool fast: CacheOffline: "));
+        assert!(is_listed(&node));
     }
 }

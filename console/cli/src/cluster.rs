@@ -1,50 +1,26 @@
 //! Commands that show the cluster, its nodes and volumes, and that unbind or abandon a node.
 
 use anyhow::{Context, bail};
-use basalt_client::{Client, ClusterStatus, MemberInfo, MemberRole};
+use basalt_client::{Client, ClusterStatus, MemberInfo};
 use basalt_model::{
-    Claim, DiskHealth, Drain, Liveness, Mutation, Node, NodeName, Placement, PoolHealth, PoolObserved,
-    Snapshot, Volume, VolumeName, VolumeState,
+    Claim, Drain, Mutation, Node, NodeName, Placement, PoolHealth, PoolObserved, Snapshot, Volume,
+    VolumeName, VolumeState,
 };
+use basalt_problems::{Finding, Records, read_operations, some_of};
+pub(crate) use basalt_problems::{node_phase, phase, read_members as members};
 use serde_json::json;
 
-use crate::backup::Standbys;
 use crate::claims::{self, Claims};
 use crate::output::{Format, bytes, counted, print_json, print_line, print_table, table};
+use crate::pending::Pending;
 use crate::settings::Settings;
 use crate::space::Space;
-use crate::wait::{Poll, WaitArguments};
-use crate::{document, integrity, problems, schedules};
+use crate::{document, integrity};
 
 /// Advice after disks with replicas were declared lost. It must not suggest deleting volumes that have other
 /// replicas.
 const REPLACED: &str = "its replicas are replaced on other nodes, and deletions do not wait for it any more; `kubectl basalt status` \
                         lists the volumes that have no other copy";
-
-/// Prints a summary of the cluster, and its problems; with `--wait`, once it has none.
-pub(crate) async fn status(
-    client: &Client,
-    settings: &Settings,
-    wait: WaitArguments,
-    format: Format,
-) -> anyhow::Result<()> {
-    let poll = async || {
-        let problems = summary(client).await?.problems;
-        let left = problems
-            .first()
-            .map(|first| format!("{}; the first: {first}", counted(problems.len(), "problem")));
-        Ok(left.map_or(Poll::Done(()), Poll::Left))
-    };
-    wait.until("the cluster has no problem", poll).await?;
-    let mut summary = summary(client).await?;
-    if summary.problems.iter().any(|line| line.starts_with("volume ")) {
-        let claims = Claims::if_known(settings).await;
-        summary.problems = summary.problems.into_iter().map(|line| claims.annotate(line)).collect();
-    }
-    let (of_schedules, (of_backups, standbys)) =
-        tokio::join!(schedules::problems(settings), crate::backup::status(settings));
-    print_summary(summary, of_schedules, of_backups, &standbys, format)
-}
 
 /// State of the cluster, as `status` shows it.
 pub(crate) struct Summary {
@@ -53,8 +29,8 @@ pub(crate) struct Summary {
     pub(crate) nodes: Vec<Node>,
     pub(crate) volumes: Vec<Volume>,
     pub(crate) snapshots: Vec<Snapshot>,
-    /// A line for each problem and for each unfinished operation.
-    pub(crate) problems: Vec<String>,
+    /// Findings of cordons, the rebalance and keys.
+    pub(crate) operations: Vec<Finding>,
 }
 
 /// Reads the state of the cluster.
@@ -63,61 +39,20 @@ pub(crate) async fn summary(client: &Client) -> anyhow::Result<Summary> {
     let nodes = client.nodes().all().await?.items;
     let (volumes, snapshots) = (client.volumes().all().await?.items, client.snapshots().all().await?.items);
     let members = members(client).await?;
-    let mut problems = problem_lines(&members, &nodes, &volumes, &snapshots);
-    problems.extend(operation_lines(client, status.level).await?);
-    Ok(Summary { status, members, nodes, volumes, snapshots, problems })
-}
-
-/// Returns a line for each problem of these records. `status` and the web page both show them.
-pub(crate) fn problem_lines(
-    members: &[MemberInfo],
-    nodes: &[Node],
-    volumes: &[Volume],
-    snapshots: &[Snapshot],
-) -> Vec<String> {
-    let of_data = problems::of_data(nodes, volumes, snapshots);
-    members
-        .iter()
-        .filter_map(member_problem)
-        .chain(nodes.iter().flat_map(node_problems))
-        .chain(of_data)
-        .collect()
-}
-
-/// Returns the further lines of `status` and of the web page, which need requests of their own.
-pub(crate) async fn operation_lines(
-    client: &Client,
-    level: basalt_model::FeatureLevel,
-) -> anyhow::Result<Vec<String>> {
-    let mut lines = problems::of_cordons(client, level).await?;
-    lines.extend(crate::rebalance::status_line(client, level).await?);
-    lines.extend(problems::of_keys(client, level).await?);
-    Ok(lines)
-}
-
-/// Lists the members. Each quorum check of the leader marks all others as inactive until their next heartbeat
-/// (raft, `ProgressTracker::quorum_recently_active`), so a member counts as silent only in several samples.
-pub(crate) async fn members(client: &Client) -> anyhow::Result<Vec<MemberInfo>> {
-    let mut members = client.list_members().await?.members;
-    for _ in 0..3 {
-        if members.iter().all(|member| member.active != Some(false)) {
-            break;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(150)).await;
-        for again in client.list_members().await?.members.iter().filter(|again| again.active == Some(true)) {
-            members
-                .iter_mut()
-                .filter(|member| member.id == again.id)
-                .for_each(|member| member.active = Some(true));
-        }
-    }
-    Ok(members)
+    let operations = read_operations(client, status.level, crate::rebalance::summary).await?;
+    Ok(Summary { status, members, nodes, volumes, snapshots, operations })
 }
 
 impl Summary {
+    pub(crate) fn records(&self) -> Records<'_> {
+        let Self { status, members, nodes, volumes, snapshots, operations } = self;
+        Records { cluster: status.cluster, members, nodes, volumes, snapshots, operations }
+    }
+
     /// Returns the output of `status` for programs.
     pub(crate) fn document(&self) -> serde_json::Value {
-        let Self { status, nodes, problems, .. } = self;
+        let Self { status, nodes, .. } = self;
+        let problems: Vec<_> = self.records().findings().iter().map(Finding::line).collect();
         let [live, volumes, online, released] = self.counts();
         json!({
             "cluster": { "id": status.cluster, "name": status.name, "incarnation": status.incarnation,
@@ -132,7 +67,7 @@ impl Summary {
     }
 
     /// Returns the numbers of live nodes, and of volumes that are not released, served and released.
-    fn counts(&self) -> [usize; 4] {
+    pub(crate) fn counts(&self) -> [usize; 4] {
         let released = self.volumes.iter().filter(|volume| volume.state == VolumeState::Released).count();
         let live = self.nodes.iter().filter(|node| node.liveness.is_live()).count();
         let online = self.volumes.iter().filter(|volume| volume.state.is_served()).count();
@@ -140,65 +75,9 @@ impl Summary {
     }
 }
 
-/// Prints the summary. Scripts wait for an empty `problems` before maintenance, and a failed run stays until
-/// the next one, so the lines of schedules and backups have fields of their own.
-fn print_summary(
-    summary: Summary,
-    of_schedules: Vec<String>,
-    of_backups: Vec<String>,
-    standbys: &Standbys,
-    format: Format,
-) -> anyhow::Result<()> {
-    if format == Format::Json {
-        let mut document = standbys.add_to(summary.document());
-        document["scheduleProblems"] = of_schedules.into();
-        document["backupProblems"] = of_backups.into();
-        return print_json(&document);
-    }
-    let [live, volumes, online, released] = summary.counts();
-    let Summary { status, nodes, mut problems, .. } = summary;
-    problems.extend([of_schedules, of_backups].concat());
-    let mut shown = table(["cluster", "leader", "members", "nodes", "volumes", "revision", "version"]);
-    shown.add_row([
-        status.name,
-        status.leader.map_or("none".to_owned(), |leader| format!("member {leader}")),
-        status.members.to_string(),
-        format!("{live}/{} online", nodes.len()),
-        match released {
-            0 => format!("{online}/{volumes} online"),
-            released => format!("{online}/{volumes} online, {released} released"),
-        },
-        status.revision.to_string(),
-        status.version,
-    ]);
-    print_table(&shown, "");
-    standbys.print_below();
-    if problems.is_empty() {
-        print_line("\nno problems found");
-    } else {
-        print_line("\nproblems:");
-        for problem in problems {
-            print_line(&format!("  {problem}"));
-        }
-    }
-    Ok(())
-}
-
-fn member_problem(member: &MemberInfo) -> Option<String> {
-    let id = member.id;
-    match (member.role, member.active) {
-        (MemberRole::Waiting, _) => {
-            Some(format!("member {id} was added but has never connected: start it, or remove it"))
-        }
-        (_, Some(false)) => {
-            Some(format!("member {id} does not answer the leader at {}", member.peer_address))
-        }
-        _ => None,
-    }
-}
-
 /// Prints nodes and their pools.
 pub(crate) async fn nodes(client: &Client, name: Option<String>, format: Format) -> anyhow::Result<()> {
+    let name = crate::listing::name(name, async |name| client.get_node(&name).await).await?;
     let nodes = match name {
         Some(name) => {
             let name: NodeName = name.parse()?;
@@ -271,7 +150,8 @@ pub(crate) async fn volumes(
     name: Option<String>,
     format: Format,
 ) -> anyhow::Result<()> {
-    let (mut standbys, mut snapshots) = (Standbys::default(), Vec::new());
+    let name = crate::listing::name(name, async |name| client.get_volume(&name).await).await?;
+    let (mut pending, mut snapshots) = (Pending::default(), Vec::new());
     let (volumes, claims) = match name {
         Some(namespace) if namespace.find('/').is_some_and(|at| at + 1 == namespace.len()) => {
             let claims = Claims::read(&settings.kubernetes().await?).await?;
@@ -281,7 +161,7 @@ pub(crate) async fn volumes(
         }
         Some(name) => {
             let (name, claims) = claims::resolve_with_claim(settings, &name).await?;
-            match volume_or_show_standby(client, settings, &name, format).await? {
+            match volume_or_show_object(client, settings, &name, format).await? {
                 Some(volume) => (vec![volume], claims),
                 None => return Ok(()),
             }
@@ -289,9 +169,9 @@ pub(crate) async fn volumes(
         None => {
             snapshots = client.snapshots().all().await?.items;
             let volumes = client.volumes().all().await?.items;
-            let (claims, all) = tokio::join!(Claims::if_known(settings), Standbys::if_known(settings));
-            standbys = all;
-            (volumes, claims)
+            let records = Records { volumes: &volumes, ..Records::default() };
+            pending = Pending::read(client, settings, "Volume", records).await?;
+            (volumes, Claims::if_known(settings).await)
         }
     };
     let ids = volumes.iter().map(|it| it.id).chain(snapshots.iter().map(|it| it.id));
@@ -299,7 +179,7 @@ pub(crate) async fn volumes(
     let orphans = space.orphans(&volumes, &snapshots);
     if format == Format::Json {
         let volumes = volumes.iter().map(|it| space.add_to(claims.document(it), it.id)).collect::<Vec<_>>();
-        return print_json(&standbys.add_to(orphans.add_to(json!({ "volumes": volumes }))));
+        return print_json(&pending.add_to(orphans.add_to(json!({ "volumes": volumes }))));
     }
     let mut shown = table([
         "name",
@@ -333,9 +213,9 @@ pub(crate) async fn volumes(
             space.cell(volume.id, |space| space.with_snapshots),
         ]);
     }
-    print_table(&shown, "there are no volumes");
+    print_table(&shown, &pending.none("volumes"));
     orphans.print_below();
-    standbys.print_below();
+    pending.print_below();
     Ok(())
 }
 
@@ -352,15 +232,15 @@ pub(crate) fn snapshot_used(snapshot: &Snapshot) -> Option<u64> {
     Some(snapshot.observed.as_ref()?.allocated?.0)
 }
 
-/// Returns the volume of this name, or nothing after it has printed the standby of this name.
-pub(crate) async fn volume_or_show_standby(
+/// Returns the volume of this name, or nothing after it has printed a standby or a pending Volume.
+pub(crate) async fn volume_or_show_object(
     client: &Client,
     settings: &Settings,
     name: &str,
     format: Format,
 ) -> anyhow::Result<Option<Volume>> {
     let found = client.get_volume(&name.parse()?).await?;
-    if found.is_some() || Standbys::show(settings, name, format).await? {
+    if found.is_some() || Pending::show(client, settings, "Volume", name, format).await? {
         return Ok(found);
     }
     volume(client, name).await.map(Some)
@@ -378,7 +258,7 @@ pub(crate) async fn volume(client: &Client, name: &str) -> anyhow::Result<Volume
             "volume {name} is released and is not served; a Volume object with spec.volumeId: {} serves it again",
             released.id
         ),
-        None => bail!("there is no volume {name}; `kubectl basalt volumes` lists them"),
+        None => bail!("there is no volume {name} in the control plane; `kubectl basalt volumes` lists all"),
     }
 }
 
@@ -416,9 +296,10 @@ pub(crate) async fn abandon_node(
     if !disks_are_lost {
         bail!(
             "node {name} holds {}, of which {} being deleted would be forgotten, and so would every one that is deleted later: use \
-             --disks-are-lost if its disks are permanently lost",
+             --disks-are-lost if its disks are permanently lost{}",
             counted(deleting.len() + others.len(), "volume"),
-            deleting.len()
+            deleting.len(),
+            only_copies(&volumes, &client.snapshots().all().await?.items, |at| at.node == name)
         );
     }
     let revision = client.change_once(&Mutation::AbandonNode { name: name.clone() }).await?.revision;
@@ -452,6 +333,7 @@ pub(crate) async fn abandon_pool(
 ) -> anyhow::Result<()> {
     let place = Placement { node: node.parse()?, pool: pool.parse()? };
     let (volumes, snapshots) = (client.volumes().all().await?.items, client.snapshots().all().await?.items);
+    let warning = only_copies(&volumes, &snapshots, |at| *at == place);
     let volumes = volumes.iter().filter(|volume| volume.placements().any(|at| *at == place));
     let has_replicas = volumes.clone().any(Volume::is_replicated);
     let volumes = volumes.map(Volume::is_going);
@@ -463,7 +345,7 @@ pub(crate) async fn abandon_pool(
     if !disks_are_lost {
         bail!(
             "pool {pool} of node {node} holds {} volumes and snapshots, of which {} being deleted would be forgotten, and so would every one that \
-             is deleted later: use --disks-are-lost if its disks are permanently lost",
+             is deleted later: use --disks-are-lost if its disks are permanently lost{warning}",
             deleting.len() + left.len(),
             deleting.len()
         );
@@ -493,6 +375,16 @@ pub(crate) async fn abandon_pool(
     }
 }
 
+/// Returns a sentence about the data that is lost with these pools; empty if there is none.
+fn only_copies(volumes: &[Volume], snapshots: &[Snapshot], is_here: impl Fn(&Placement) -> bool) -> String {
+    let names = Records { volumes, snapshots, ..Records::default() }.only_copies(is_here);
+    if names.is_empty() {
+        String::new()
+    } else {
+        format!(". It has the only current copy of {}", some_of(names))
+    }
+}
+
 /// Address at which hosts reach a volume.
 pub(crate) fn address(volume: &Volume) -> Option<String> {
     let paths = &volume.observed.as_ref()?.paths;
@@ -503,30 +395,6 @@ pub(crate) fn address(volume: &Volume) -> Option<String> {
 /// Space that a volume uses in its pool, as its node last reported it.
 pub(crate) fn used(volume: &Volume) -> Option<u64> {
     Some(volume.observed.as_ref()?.allocated?.0)
-}
-
-/// The phase of a volume as its custom resource names it.
-pub(crate) fn phase(state: &VolumeState) -> &'static str {
-    match state {
-        VolumeState::Creating => "Creating",
-        VolumeState::Online => "Online",
-        VolumeState::Degraded { .. } => "Degraded",
-        VolumeState::Unavailable { .. } => "Unavailable",
-        VolumeState::Faulted { .. } => "Faulted",
-        VolumeState::Released => "Released",
-        VolumeState::Deleting => "Deleting",
-    }
-}
-
-/// The phase of a node as its custom resource names it.
-pub(crate) fn node_phase(node: &Node) -> &'static str {
-    let harmless = node.observed.problems.iter().filter(|problem| problem.is_about_rdma()).count();
-    match node.liveness {
-        Liveness::Never => "Pending",
-        Liveness::Live { .. } if node_problems(node).len() == harmless => "Online",
-        Liveness::Live { .. } => "Degraded",
-        Liveness::Lost { .. } => "Offline",
-    }
 }
 
 /// Health of a pool for the table. An online pool with a problem shows as degraded; `status` prints the
@@ -545,37 +413,4 @@ pub(crate) fn pool_health(health: PoolHealth) -> &'static str {
         PoolHealth::ReadOnly => "ReadOnly",
         PoolHealth::Faulted => "Faulted",
     }
-}
-
-fn node_problems(node: &Node) -> Vec<String> {
-    let name = &node.name;
-    let mut problems = Vec::new();
-    match node.liveness {
-        Liveness::Live { .. } => {}
-        Liveness::Never => problems.push(format!("node {name}: its daemon has never connected")),
-        _ if node.abandoned => problems.push(format!("node {name}: its disks were declared lost")),
-        Liveness::Lost { .. } => problems.push(format!("node {name}: its daemon is not connected")),
-    }
-    for problem in &node.observed.problems {
-        problems.push(format!("node {name}: {}: {}", problem.reason, problem.message));
-    }
-    for pool in &node.abandoned_pools {
-        problems.push(format!("node {name}, pool {pool}: its disks were declared lost"));
-    }
-    // An absent daemon's last report of its pools is out of date.
-    let pools = node.observed.pools.iter().filter(|_| node.liveness.is_live());
-    for (pool, observed) in pools {
-        if let Some(problem) = &observed.problem {
-            problems.push(format!("node {name}, pool {pool}: {}: {}", problem.reason, problem.message));
-        }
-        for (disk, observed) in observed.disks.iter().filter(|(_, disk)| disk.health != DiskHealth::Online) {
-            let why = observed.problem.as_ref().map_or("not online", |problem| &problem.message);
-            // Skip a disk's problem if the pool's problem already includes it.
-            if !problems.iter().any(|listed| listed.ends_with(why) || listed.contains(&format!("{why}; "))) {
-                let line = problems::of_disk(disk, observed.problem.as_ref());
-                problems.push(format!("node {name}, pool {pool}, {line}"));
-            }
-        }
-    }
-    problems
 }

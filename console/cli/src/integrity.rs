@@ -49,7 +49,7 @@ pub(crate) fn lines(volume: &Volume, now: Timestamp) -> Vec<String> {
         None => String::new(),
     };
     let mut lines = vec![
-        format!("\nchecksums: {}", integrity.state.as_str()),
+        format!("\nchecksums: {}", basalt_problems::checksum_state(integrity)),
         format!("├─ scrubs  {schedule}; {last}{next}"),
         format!(
             "└─ blocks  {found} found corrupt, {repaired} repaired by the last scrub, {bad} bad, \

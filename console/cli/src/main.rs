@@ -18,11 +18,14 @@ mod integrity;
 mod keys;
 mod kubernetes;
 mod link_keys;
+mod listing;
 mod live;
 mod manage;
 mod members;
+mod moving;
 mod offline;
 mod output;
+mod pending;
 mod problems;
 mod rebalance;
 mod recover;
@@ -35,6 +38,7 @@ mod schedules;
 mod settings;
 mod snapshots;
 mod space;
+mod status;
 mod trash;
 mod volume;
 mod wait;
@@ -62,7 +66,7 @@ use crate::{
 
 /// Inspect and administer a Basalt cluster, and test its volumes
 #[derive(Debug, Parser)]
-#[command(name = "kubectl-basalt", bin_name = "kubectl basalt", version)]
+#[command(name = "kubectl-basalt", bin_name = "kubectl basalt", version, next_help_heading = "Global options")]
 struct Arguments {
     #[command(flatten)]
     settings: Settings,
@@ -76,7 +80,7 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Show a summary of the cluster and its problems
-    #[command(mut_arg("wait", |wait| wait.help("Wait until there is no problem and no unfinished work")))]
+    #[command(mut_arg("wait", |wait| wait.help("Wait until the control plane has no problem and no work")))]
     Status(WaitArguments),
     /// Check the cluster, also before an installation, and name a remedy for each finding
     Doctor(DoctorArguments),
@@ -113,6 +117,8 @@ enum Command {
     Backup(backup::BackupCommand),
     #[command(flatten)]
     Manage(manage::Command),
+    #[command(flatten)]
+    Move(moving::Command),
     /// Show live IOPS, bandwidth and latency of volumes, nodes, reactors or pools
     Top(live::TopArguments),
     /// Serve a web page of the cluster on this machine, with your rights
@@ -198,6 +204,9 @@ fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) => {
             eprintln!("kubectl-basalt: {}", basalt_telemetry::sentence(&*error));
+            if let Some(note) = basalt_settings::pasted_argument(std::env::args_os()) {
+                eprintln!("{note}");
+            }
             ExitCode::FAILURE
         }
     }
@@ -213,6 +222,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let (settings, done) = (arguments.settings, |()| ExitCode::SUCCESS);
     match arguments.command {
         Command::Manage(command) => runtime.block_on(manage::run(&settings, command, format)).map(done),
+        Command::Move(command) => runtime.block_on(moving::run(&settings, command, format)).map(done),
         Command::Cordon(asked) => runtime.block_on(cordon::cordon(&settings, asked, format)).map(done),
         Command::Uncordon(asked) => runtime.block_on(cordon::uncordon(&settings, asked, format)).map(done),
         Command::Schedules { name } => runtime.block_on(schedules::list(&settings, name, format)).map(done),
@@ -236,11 +246,11 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
 /// Connects to the control plane, and runs a command that [`run`] has not handled.
 async fn run_connected(settings: &Settings, command: Command, format: Format) -> anyhow::Result<()> {
     let client = settings.client().await?;
-    if settings.kubernetes.has_flags() || matches!(command, Command::Adopt(_) | Command::Ui(_)) {
+    if settings.kubernetes.has_flags() || matches!(command, Command::Adopt(_)) {
         same_cluster::check(&client, settings).await?;
     }
     match command {
-        Command::Status(wait) => cluster::status(&client, settings, wait, format).await,
+        Command::Status(wait) => status::run(&client, settings, wait, format).await,
         Command::Nodes { name } => cluster::nodes(&client, name, format).await,
         Command::Volumes { name, command: None } => cluster::volumes(&client, settings, name, format).await,
         Command::Volumes { name: None, command: Some(command) } => {
@@ -271,6 +281,7 @@ async fn run_connected(settings: &Settings, command: Command, format: Format) ->
             cluster::abandon_pool(&client, &node, &pool, disks_are_lost, format).await
         }
         Command::Adopt(arguments) => adopt::run(&client, settings, &arguments, format).await,
+        Command::Move(_) => Ok(()),
         Command::Manage(_) | Command::Cordon(_) | Command::Uncordon(_) | Command::Pool(_) => Ok(()),
         Command::Backup(_) | Command::Recover(_) | Command::Doctor(_) | Command::SupportBundle(_) => Ok(()),
         Command::Perf(_) | Command::Verify(_) | Command::Schedules { .. } | Command::Completions { .. } => {
@@ -282,6 +293,22 @@ async fn run_connected(settings: &Settings, command: Command, format: Format) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_help_of_each_command_has_its_own_flags_first() {
+        let mut commands = vec![Arguments::command()];
+        commands[0].build();
+        while let Some(mut command) = commands.pop() {
+            let help = command.render_help().to_string();
+            let (_, global) = help.split_once("Global options:").expect(&help);
+            for argument in command.get_arguments().filter(|argument| !argument.is_hide_set()) {
+                let Some(flag) = argument.get_long().map(|long| format!("--{long}")) else { continue };
+                let is_last = global.lines().any(|line| line.split_whitespace().take(2).any(|it| it == flag));
+                assert_eq!(is_last, argument.is_global_set(), "{flag} in {help}");
+            }
+            commands.extend(command.get_subcommands().filter(|it| it.get_name() != "help").cloned());
+        }
+    }
 
     #[test]
     fn the_flags_of_backups_exclude_and_need_each_other() {

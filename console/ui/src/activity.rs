@@ -1,36 +1,16 @@
-//! Backup targets, backups, restores, group snapshots and reverts, as the page and the commands show them.
+//! Backup targets, backups, restores, group snapshots and reverts, as the page shows them.
 //!
 //! Only Kubernetes knows them. The objects are read untyped, so those of any version can be shown.
 
-use std::collections::BTreeMap;
-
-use basalt_crds::backup::READY_WITH_HOLES;
 use basalt_model::Bytes;
-use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::DynamicObject;
 use serde_json::Value;
 
 use crate::kubernetes::text;
-use crate::schedule::{printable, relative, time};
+use crate::schedule::time;
 use crate::words::size;
-
-/// Age at which an unfinished backup is late. The alert `BasaltBackupLate` has the same.
-const LATE_AFTER: SignedDuration = SignedDuration::from_hours(6);
-/// Age at which a standby's data is old. The alert `BasaltStandbyOld` has the same.
-const OLD_AFTER: SignedDuration = SignedDuration::from_hours(30);
-/// Reasons of work that goes as it should.
-const PASSING: &[&str] = &[
-    "Creating",
-    "Deleting",
-    "Pending",
-    "Promoting",
-    "Queued",
-    "Restored",
-    "Restoring",
-    "Sending",
-    "Standby",
-];
 
 /// One row of the lists.
 #[derive(Clone, Debug)]
@@ -47,11 +27,7 @@ pub struct Activity {
     /// Time of the data.
     pub(crate) taken_at: Option<Timestamp>,
     pub(crate) created_at: Timestamp,
-    /// Last change of the condition `Ready`.
-    changed_at: Option<Timestamp>,
-    target: String,
-    /// Reason and message.
-    failure: Option<(String, String)>,
+    pub(crate) target: String,
 }
 
 /// List that an [`Activity`] belongs to.
@@ -123,63 +99,18 @@ impl Activity {
         }
     }
 
-    /// Returns true for a Volume that waits for its backup, or is a standby. Its conditions are false by
-    /// design, and [`Self::problems`] has its failures.
-    pub fn is_fetching(object: &DynamicObject) -> bool {
-        object.data["status"]["restore"]["phase"].as_str().is_some_and(|phase| phase != "Restored")
-    }
-
-    /// Returns the lines of `kubectl basalt status`. A later backup of the same volume to the same target
-    /// makes up for one that has not succeeded, but not for a damaged one.
-    pub fn problems(all: &[&Self], now: Timestamp) -> Vec<String> {
-        let mut successes = BTreeMap::new();
-        for backup in all.iter().filter(|it| it.topic == Topic::Backup && it.state == "Ready") {
-            let newest = successes.entry((&backup.target, &backup.volume)).or_insert(None);
-            // A time in the future would hide every later failure.
-            *newest = backup.taken_at.min(backup.changed_at.or(backup.taken_at)).max(*newest);
-        }
-        let mut lines = Vec::new();
-        for one in all {
-            let is_made_up = one.topic == Topic::Backup
-                && one.state != "Deleting"
-                && one.failure.as_ref().is_none_or(|(reason, _)| reason != "BackupDamaged")
-                && successes.get(&(&one.target, &one.volume)).is_some_and(|at| *at > Some(one.created_at));
-            let problem = one.problem(now).filter(|_| !is_made_up);
-            lines.extend(problem.map(|it| printable(&format!("{} {}: {it}", one.topic.noun(), one.name))));
-        }
-        lines
-    }
-
-    fn problem(&self, now: Timestamp) -> Option<String> {
-        let older = |at: Timestamp, limit| (now.duration_since(at) > limit).then(|| relative(at, now));
-        let failure = self.failure.as_ref().map(|(reason, message)| format!("{reason}: {message}"));
-        failure.or_else(|| match (self.topic, &*self.state) {
-            (Topic::Backup, "Pending" | "Running") => Some(format!(
-                "BackupLate: it began {}, and is not ready",
-                older(self.created_at, LATE_AFTER)?
-            )),
-            (Topic::Restore, "Standby") if self.taken_at.is_none() => {
-                Some("StandbyEmpty: it has no data yet".to_owned())
-            }
-            (Topic::Restore, "Standby") => {
-                Some(format!("StandbyOld: its data is from {}", older(self.taken_at?, OLD_AFTER)?))
-            }
-            _ => None,
-        })
-    }
-
     fn new(topic: Topic, object: &DynamicObject, spec: &Value, status: &Value) -> Self {
         // The status of a restore has its own reason and message.
         let mut conditions = status["conditions"].as_array().into_iter().flatten();
         let ready = conditions.find(|it| it["type"] == "Ready").unwrap_or(status);
         let (name, is_ready) = (object.name_any(), ready["status"] == "True");
-        let is_problem = |reason: &&str| {
-            (!is_ready || *reason == READY_WITH_HOLES) && !reason.is_empty() && !PASSING.contains(reason)
-        };
-        let reason = ready["reason"].as_str().filter(is_problem);
         let state = match topic {
             Topic::Target if is_ready => "Ready",
-            Topic::Target if reason.is_some() => "NotReady",
+            Topic::Target
+                if ready["reason"].as_str().is_some_and(|it| !["Pending", "Deleting"].contains(&it)) =>
+            {
+                "NotReady"
+            }
             Topic::Revert if status["kept"].is_string() => "Undoable",
             Topic::Revert => "Final",
             _ => status["phase"].as_str().unwrap_or("Pending"),
@@ -197,62 +128,7 @@ impl Activity {
             cells: topic.cells(spec, status),
             taken_at: time(&status["takenAt"]),
             created_at: object.creation_timestamp().map(|time| time.0).unwrap_or_default(),
-            changed_at: time(&ready["lastTransitionTime"]),
             target: text(&spec["target"]).to_owned(),
-            failure: reason.map(|reason| (reason.to_owned(), text(&ready["message"]).to_owned())),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    /// Returns the problems of objects that were created at the start of 1970.
-    fn problems(kind: &str, statuses: &[&Value], hour: i64) -> Vec<String> {
-        let object = |status: &Value| -> DynamicObject {
-            let spec = json!({"target": "far", "volume": "db", "restore": {}});
-            serde_json::from_value(json!({"metadata": {"name": "one"}, "spec": spec, "status": status}))
-                .unwrap()
-        };
-        let all: Vec<_> = statuses.iter().flat_map(|status| Activity::of(kind, &object(status))).collect();
-        Activity::problems(&Vec::from_iter(&all), Timestamp::from_second(hour * 3_600).unwrap())
-    }
-
-    #[test]
-    fn a_failed_backup_is_a_problem_until_a_later_one_of_its_volume_is_ready() {
-        let denied =
-            json!({"type": "Ready", "status": "False", "reason": "StoreDenied", "message": "no\nentry"});
-        let failed = json!({"phase": "Pending", "conditions": [denied]});
-        let ready =
-            |volume: &str| json!({"phase": "Ready", "volume": volume, "takenAt": "1970-01-01T01:00:00Z"});
-        assert_eq!(problems("Backup", &[&failed, &ready("log")], 2), ["backup one: StoreDenied: no entry"]);
-        assert!(problems("Backup", &[&failed, &ready("db")], 2).is_empty());
-        let mut damaged = failed.clone();
-        damaged["conditions"][0]["reason"] = json!("BackupDamaged");
-        assert_eq!(problems("Backup", &[&damaged, &ready("db")], 2).len(), 1);
-        let mut ahead = ready("db");
-        ahead["conditions"] =
-            json!([{"type": "Ready", "status": "True", "lastTransitionTime": "1970-01-01T00:00:00Z"}]);
-        assert_eq!(problems("Backup", &[&failed, &ahead], 2).len(), 1);
-        assert_eq!(problems("BackupTarget", &[&failed], 2), ["backuptarget one: StoreDenied: no entry"]);
-    }
-
-    #[test]
-    fn unfinished_backups_and_standbys_become_problems_with_age() {
-        let standby =
-            json!({"restore": {"phase": "Standby", "reason": "Standby", "takenAt": "1970-01-01T01:00:00Z"}});
-        assert!(
-            problems("Volume", &[&json!({"restore": {"phase": "Standby"}})], 0)[0].contains("StandbyEmpty")
-        );
-        for (kind, status, hour, start) in [
-            ("Backup", &Value::Null, 6, "backup one: BackupLate: "),
-            ("Volume", &standby, 31, "restore one: StandbyOld: "),
-        ] {
-            assert!(problems(kind, &[status], hour).is_empty());
-            assert!(problems(kind, &[status], hour + 1)[0].starts_with(start));
         }
     }
 }

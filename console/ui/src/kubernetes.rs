@@ -1,20 +1,22 @@
-//! Watches of Kubernetes: claims, their pods, events, schedules, backups, and refused objects.
+//! Watches of Kubernetes: claims, their pods, events, Basalt's objects, and the operator's lease.
 //!
 //! Each watch keeps only the few fields that the views show, so the pods of a large cluster take little
 //! memory. A watch that the user may not open leaves its index empty, and the views say why.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_crds::{GROUP, VERSION};
+use basalt_problems::{KINDS, LEASE_LABEL, Lease, Object};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, ApiResource, DynamicObject};
 use kube::runtime::watcher::{self, Event};
 use kube::{Client, ResourceExt as _};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::activity::{Activity, Topic};
 use crate::{Monitor, ScheduleView};
@@ -23,9 +25,6 @@ use crate::{Monitor, ScheduleView};
 pub(crate) const DRIVER: &str = GROUP;
 /// Pause after an error of a watch.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// Reasons of the condition `Synced` that pass by themselves, or that the control plane reports too.
-const PASSING: [&str; 6] =
-    ["Pending", "Creating", "Applying", "Returning", "Deleting", "ControlPlaneUnreachable"];
 
 /// Kind of object in the Kubernetes API.
 #[derive(Clone, Copy)]
@@ -45,8 +44,10 @@ pub(crate) struct Objects {
     pub(crate) pods: Index<Pod>,
     /// Events of Basalt's objects and of its claims, by the name of their object.
     pub(crate) events: [Index<Occurrence>; 2],
-    /// Problem lines of StorageClusters, StorageNodes, Volumes and Snapshots, by the name of their object.
-    pub(crate) refusals: [Index<String>; 4],
+    /// Basalt's own objects by name, for each of the [`KINDS`].
+    pub(crate) own: [Index<Object>; KINDS.len()],
+    /// Leases of operators.
+    pub(crate) leases: Index<Lease>,
     /// Schedules by name.
     pub(crate) schedules: Index<ScheduleView>,
     /// Rows of BackupTargets, Backups, GroupSnapshots and Volumes, by the noun of their topic.
@@ -104,6 +105,7 @@ type Update = Box<dyn Fn(&mut Objects, Result<Event<DynamicObject>, String>) + S
 struct Feed {
     kind: Kind,
     fields: &'static str,
+    labels: &'static str,
     update: Update,
 }
 
@@ -120,18 +122,15 @@ impl Monitor {
             "involvedObject.apiVersion=basalt.storage/v1alpha1",
             "involvedObject.kind=PersistentVolumeClaim",
         );
-        let feeds = [
+        let mut feeds = vec![
             Feed::new(Kind::POD, running, |all| &mut all.pods, pod),
             Feed::new(Kind::EVENT, ours, |all| &mut all.events[0], occurrence),
             Feed::new(Kind::EVENT, claims, |all| &mut all.events[1], occurrence_of_claim),
-            Feed::new(Kind::CLUSTER, "", |all| &mut all.refusals[0], |it| refusal(it, "cluster", "Ready")),
-            Feed::new(Kind::NODE, "", |all| &mut all.refusals[1], |it| refusal(it, "node", "Synced")),
-            Feed::new(Kind::VOLUME, "", |all| &mut all.refusals[2], |it| refusal(it, "volume", "Synced"))
-                .and(Feed::new(Kind::VOLUME, "", |all| &mut all.activities[3], |it| rows(it, Kind::VOLUME))),
+            Feed::leases(),
+            Feed::new(Kind::VOLUME, "", |all| &mut all.activities[3], |it| rows(it, Kind::VOLUME)),
             Feed::new(Kind::TARGET, "", |all| &mut all.activities[0], |it| rows(it, Kind::TARGET)),
             Feed::new(Kind::BACKUP, "", |all| &mut all.activities[1], |it| rows(it, Kind::BACKUP)),
             Feed::new(Kind::GROUP, "", |all| &mut all.activities[2], |it| rows(it, Kind::GROUP)),
-            Feed::new(Kind::SNAPSHOT, "", |all| &mut all.refusals[3], |it| refusal(it, "snapshot", "Synced")),
             Feed::new(
                 Kind::SCHEDULE,
                 "",
@@ -139,13 +138,20 @@ impl Monitor {
                 |it| vec![(it.name_any(), ScheduleView::of(it))],
             ),
         ];
-        join_all(feeds.map(|feed| self.watch(client, feed))).await;
+        for own in (0..KINDS.len()).map(Feed::own) {
+            let feed = match feeds.iter().position(|feed| feed.kind.name == own.kind.name) {
+                Some(at) => feeds.swap_remove(at).and(own),
+                None => own,
+            };
+            feeds.push(feed);
+        }
+        join_all(feeds.into_iter().map(|feed| self.watch(client, feed))).await;
         std::future::pending().await
     }
 
     async fn watch(&self, client: &Client, feed: Feed) -> Infallible {
         loop {
-            let config = watcher::Config::default().fields(feed.fields);
+            let config = watcher::Config::default().fields(feed.fields).labels(feed.labels);
             let mut events = watcher::watcher(feed.kind.api(client, None), config).boxed();
             while let Some(event) = events.next().await {
                 let is_expired =
@@ -174,7 +180,35 @@ impl Feed {
         index: fn(&mut Objects) -> &mut Index<T>,
         extract: Extract<T>,
     ) -> Self {
-        Self { kind, fields, update: Box::new(move |all, event| index(all).update(event, extract)) }
+        Self {
+            kind,
+            fields,
+            labels: "",
+            update: Box::new(move |all, event| index(all).update(event, extract)),
+        }
+    }
+
+    /// Returns the watch of one of the [`KINDS`].
+    fn own(index: usize) -> Self {
+        let (name, plural) = KINDS[index];
+        let update: Update = Box::new(move |all, event| {
+            all.own[index].update(event, |it| vec![(it.name_any(), Object::of(name, &json!(it)))]);
+        });
+        Self { kind: Kind::ours(name, plural), fields: "", labels: "", update }
+    }
+
+    /// Returns the watch of the operator's leases. A renewal gets this machine's time.
+    fn leases() -> Self {
+        let update: Update = Box::new(|all, event| {
+            let seen_at = matches!(event, Ok(Event::Apply(_))).then(Timestamp::now);
+            all.leases.update(event, |it| {
+                Vec::from_iter(Lease::of(&json!(it)).map(|mut lease| {
+                    lease.renewed_at = seen_at.unwrap_or(lease.renewed_at);
+                    (it.name_any(), lease)
+                }))
+            });
+        });
+        Self { kind: Kind::LEASE, fields: "", labels: LEASE_LABEL, update }
     }
 
     /// Lets this watch also fill the index of another one of the same kind.
@@ -191,11 +225,13 @@ impl Feed {
 impl Kind {
     pub(crate) const PERSISTENT_VOLUME: Self = Self::core("PersistentVolume", "persistentvolumes");
     pub(crate) const CLAIM: Self = Self::core("PersistentVolumeClaim", "persistentvolumeclaims");
+    pub(crate) const CLASS: Self =
+        Self { group: "storage.k8s.io", ..Self::core("StorageClass", "storageclasses") };
     const POD: Self = Self::core("Pod", "pods");
     const EVENT: Self = Self::core("Event", "events");
-    const CLUSTER: Self = Self::ours("StorageCluster", "storageclusters");
-    const NODE: Self = Self::ours("StorageNode", "storagenodes");
-    const SCHEDULE: Self = Self::ours("Schedule", "schedules");
+    const LEASE: Self = Self { group: "coordination.k8s.io", version: "v1", name: "Lease", plural: "leases" };
+    pub(crate) const NODE: Self = Self::ours("StorageNode", "storagenodes");
+    pub(crate) const SCHEDULE: Self = Self::ours("Schedule", "schedules");
     const TARGET: Self = Self::ours("BackupTarget", "backuptargets");
     const BACKUP: Self = Self::ours("Backup", "backups");
     const GROUP: Self = Self::ours("GroupSnapshot", "groupsnapshots");
@@ -224,6 +260,11 @@ impl Kind {
         }
     }
 
+    /// Returns the name for kubectl, which no other group's kind can have.
+    pub(crate) fn qualified(self) -> String {
+        format!("{}.{}", self.plural, self.group).trim_end_matches('.').to_owned()
+    }
+
     pub(crate) fn resource(self) -> ApiResource {
         let Self { group, version, name, plural } = self;
         ApiResource {
@@ -237,6 +278,18 @@ impl Kind {
 }
 
 impl Objects {
+    /// Hands the BackupTargets to the schedules. Returns false if they are not known.
+    pub(crate) fn share_targets(&mut self) -> bool {
+        let mut kinds = KINDS.iter().zip(&self.own);
+        let known = kinds.find(|((kind, _), index)| *kind == Kind::TARGET.name && index.is_loaded);
+        let Some((_, targets)) = known else { return false };
+        let targets: Arc<[Object]> = targets.all().cloned().collect();
+        for schedule in self.schedules.entries.values_mut().flat_map(BTreeMap::values_mut) {
+            schedule.set_targets(Arc::clone(&targets));
+        }
+        true
+    }
+
     pub(crate) fn activities_of(&self, topic: Topic) -> &Index<Activity> {
         let [targets, backups, groups, volumes] = &self.activities;
         match topic {
@@ -247,10 +300,10 @@ impl Objects {
         }
     }
 
-    /// Returns the errors of the watches. Schedules are optional, so only their own page shows their error.
+    /// Returns the errors of the watches. Each one hides the problems of its kind.
     pub(crate) fn errors(&self) -> impl Iterator<Item = &String> {
-        let refusals = self.refusals.iter().map(|index| &index.error);
-        [&self.bindings.error, &self.pods.error, &self.events[0].error].into_iter().chain(refusals).flatten()
+        let own = self.own.iter().map(|index| &index.error).chain([&self.leases.error]);
+        [&self.bindings.error, &self.pods.error, &self.events[0].error].into_iter().chain(own).flatten()
     }
 }
 
@@ -263,7 +316,11 @@ impl<T> Index<T> {
         self.entries.values().flat_map(BTreeMap::values)
     }
 
-    fn update(&mut self, event: Result<Event<DynamicObject>, String>, extract: Extract<T>) {
+    fn update(
+        &mut self,
+        event: Result<Event<DynamicObject>, String>,
+        extract: impl Fn(&DynamicObject) -> Vec<(String, T)>,
+    ) {
         match event {
             Ok(Event::Init) => (self.unlisted, self.is_listing) = (self.keys.keys().cloned().collect(), true),
             Ok(Event::Apply(object) | Event::InitApply(object)) => {
@@ -388,15 +445,4 @@ fn occurrence_of_claim(object: &DynamicObject) -> Vec<(String, Occurrence)> {
     } else {
         Vec::new()
     }
-}
-
-/// Returns the problem line of an object whose condition is false.
-fn refusal(object: &DynamicObject, noun: &str, kind: &str) -> Vec<(String, String)> {
-    let name = object.name_any();
-    let conditions = object.data["status"]["conditions"].as_array().into_iter().flatten();
-    conditions
-        .filter(|_| !Activity::is_fetching(object))
-        .filter(|it| it["type"] == kind && it["status"] == "False" && !PASSING.contains(&text(&it["reason"])))
-        .map(|it| (name.clone(), format!("{noun} {name}: {}: {}", text(&it["reason"]), text(&it["message"]))))
-        .collect()
 }

@@ -3,8 +3,8 @@
 //!
 //! Both read one [`Monitor`], a copy in memory of the control plane's records, of the claims, pods and events
 //! in Kubernetes, and of the rates in the daemons' metrics. Tasks keep it current, so no view waits for the
-//! cluster. The crate holds no credential of its own and decides nothing: an action of the page is one
-//! request with the clients that the caller gives.
+//! cluster. The crate holds no credential of its own and decides nothing: an action of the page is a
+//! command of the plugin or a request to Kubernetes, by the clients that the caller gives.
 //!
 //! Begin with [`Monitor`], then [`web::Server`] and [`top`].
 

@@ -23,18 +23,14 @@ pub struct Monitor {
     pub(crate) viewed: Arc<Notify>,
 }
 
-/// Judgements of `kubectl basalt status`, which the views repeat.
+/// Phases of `kubectl basalt`, which the views repeat.
 #[derive(Clone, Copy, Debug)]
 pub struct Diagnosis {
-    /// Returns a line for each problem: its subject, its reasons and its message, separated by colons.
-    pub problems: Problems,
     /// Returns the phase of a node.
     pub node_phase: fn(&Node) -> &'static str,
     /// Returns the phase of a volume.
     pub volume_phase: fn(&VolumeState) -> &'static str,
 }
-
-type Problems = fn(&[MemberInfo], &[Node], &[Volume], &[Snapshot]) -> Vec<String>;
 
 /// State of the control plane that its watch does not carry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,8 +39,8 @@ pub struct Summary {
     pub status: ClusterStatus,
     /// Members by id.
     pub members: Vec<MemberInfo>,
-    /// Problem lines that need requests of their own, beside those of [`Diagnosis::problems`].
-    pub operations: Vec<String>,
+    /// Findings that need requests of their own.
+    pub operations: Vec<Finding>,
 }
 
 pub(crate) struct State {
@@ -64,7 +60,11 @@ pub(crate) struct State {
     pub(crate) space: HashMap<VolumeId, SpaceUse>,
     /// Space in their other pools.
     pub(crate) space_elsewhere: Vec<SpaceUse>,
+    /// False for a page of a cluster without an operator, where `objects` stays empty.
+    pub(crate) has_kubernetes: bool,
     pub(crate) objects: Objects,
+    /// Stores that the page has read, by the name of their BackupTarget.
+    pub(crate) stores: HashMap<String, crate::web::Listing>,
     pub(crate) stats: History,
     /// Problems, the worst first.
     pub(crate) findings: Vec<Finding>,
@@ -110,7 +110,9 @@ impl Monitor {
             retention: None,
             space: HashMap::new(),
             space_elsewhere: Vec::new(),
+            has_kubernetes: true,
             objects: Objects::default(),
+            stores: HashMap::new(),
             stats: History::default(),
             findings: Vec::new(),
             is_changed: false,
@@ -168,7 +170,7 @@ impl Monitor {
     pub(crate) fn view(&self) -> MutexGuard<'_, State> {
         let mut state = self.lock();
         if std::mem::take(&mut state.is_changed) {
-            state.findings = findings::of(&state);
+            state.findings = findings::of(&mut state);
         }
         state.viewed_at = Some(Instant::now());
         self.viewed.notify_one();

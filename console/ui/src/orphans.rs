@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use basalt_model::{Bytes, Placement, Snapshot, SpaceUse, Volume, VolumeId, VolumeName};
+use basalt_problems::{Owner, Owners};
 
 /// Snapshots in one pool whose volume is deleted, or is still to be restored from a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -11,7 +12,7 @@ pub struct Orphans<'a> {
     pub id: VolumeId,
     /// Name of the volume. Another one may have it by now.
     pub name: &'a VolumeName,
-    /// `Deleted`, or `Imported` for the data of a standby or restore.
+    /// `Deleted`, `Reverted` for those from before a revert, or `Imported` for the data of a standby or restore.
     pub state: &'static str,
     /// Node and pool.
     pub placement: &'a Placement,
@@ -31,11 +32,15 @@ impl<'a> Orphans<'a> {
         let present: HashSet<_> = volumes.iter().map(|volume| volume.id).collect();
         let orphans: HashMap<_, _> =
             snapshots.iter().filter(|it| !present.contains(&it.source)).map(|it| (it.id, it)).collect();
-        let mut groups = BTreeMap::new();
+        let (mut groups, owners) = (BTreeMap::new(), Owners::new(volumes));
         for entry in space {
             let Some(snapshot) = orphans.get(&entry.id) else { continue };
             let (id, name, placement) = (snapshot.source, &snapshot.volume, &entry.placement);
-            let state = if snapshot.import.is_some() { "Imported" } else { "Deleted" };
+            let state = match owners.of(snapshot) {
+                Owner::Volume(_) => "Reverted",
+                Owner::Restore => "Imported",
+                Owner::Deleted => "Deleted",
+            };
             let empty = Self { id, name, state, placement, snapshots: 0, charged: Bytes(0) };
             let group = groups.entry((name, id, placement)).or_insert(empty);
             group.snapshots += 1;

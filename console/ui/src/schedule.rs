@@ -2,23 +2,24 @@
 //!
 //! The object is read untyped, so a task of a newer operator is shown like any other.
 
-use basalt_model::RunningTime;
-use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use std::sync::Arc;
+
+use basalt_problems::{Finding, Object, Observed, Source};
+pub(crate) use basalt_problems::{printable, relative};
+use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
 
 use crate::kubernetes::text;
 
-/// Delay of a run after which its schedule is late. The alert `BasaltScheduleLate` has the same.
-const LATE_AFTER: SignedDuration = SignedDuration::from_mins(10);
-
 /// View of one Schedule. Its texts have no control characters, so they are safe on a terminal.
 #[derive(Clone, Debug)]
 pub struct ScheduleView {
     /// Name of the object.
     pub name: String,
-    created_at: Option<Timestamp>,
+    object: Object,
+    targets: Option<Arc<[Object]>>,
     spec: Value,
     status: Value,
 }
@@ -31,7 +32,8 @@ impl ScheduleView {
     pub fn of(object: &DynamicObject) -> Self {
         Self {
             name: object.name_any(),
-            created_at: object.creation_timestamp().map(|time| time.0),
+            object: Object::of("Schedule", &json!(object)),
+            targets: None,
             spec: object.data["spec"].clone(),
             status: object.data["status"].clone(),
         }
@@ -39,11 +41,12 @@ impl ScheduleView {
 
     /// Returns the state in one word.
     pub fn state(&self, now: Timestamp) -> &'static str {
+        let reasons: Vec<_> = self.findings(now).into_iter().map(|it| it.reason).collect();
         match () {
             () if self.is_suspended() => "Suspended",
-            () if self.unmet("Ready").is_some() => "NotReady",
-            () if self.late_since(now).is_some() => "Late",
-            () if self.unmet("Succeeded").is_some() => "Failing",
+            () if reasons.iter().any(|it| it != "ScheduleLate" && it != "RunFailed") => "NotReady",
+            () if reasons.iter().any(|it| it == "ScheduleLate") => "Late",
+            () if !reasons.is_empty() => "Failing",
             () if self.status.is_null() => "Pending",
             () if self.count("pending") > 0 => "Running",
             () => "Ready",
@@ -67,16 +70,14 @@ impl ScheduleView {
         ]
     }
 
+    /// Lets the view know the BackupTargets, so that a missing or broken one is a problem.
+    pub fn set_targets(&mut self, targets: Arc<[Object]>) {
+        self.targets = Some(targets);
+    }
+
     /// Returns its lines of `kubectl basalt status`. A suspended schedule has none.
     pub fn problems(&self, now: Timestamp) -> Vec<String> {
-        if self.is_suspended() {
-            return Vec::new();
-        }
-        let late = self.late_since(now).map(|due| {
-            format!("ScheduleLate: it was due {}; check that the operator runs", relative(due, now))
-        });
-        let problems = self.unmet("Ready").or(late).into_iter().chain(self.unmet("Succeeded"));
-        problems.map(|problem| format!("schedule {}: {problem}", self.name)).collect()
+        self.findings(now).iter().map(Finding::line).collect()
     }
 
     /// Returns the volume and the cause of each failure that the last run lists.
@@ -114,37 +115,22 @@ impl ScheduleView {
         self.spec["timeZone"].as_str().unwrap_or("UTC")
     }
 
+    fn findings(&self, now: Timestamp) -> Vec<Finding> {
+        let objects = self.targets.as_deref().unwrap_or_default().iter().chain([&self.object]).collect();
+        let mut all =
+            Observed { objects, has_targets: self.targets.is_some(), ..Observed::at(now) }.unfolded();
+        all.retain(|it| it.source == Source::Schedule && it.severity != basalt_problems::Severity::Progress);
+        all
+    }
+
     /// Returns the number of volumes with this outcome in the last run.
     fn count(&self, outcome: &str) -> u64 {
         self.status["lastRun"][outcome].as_u64().unwrap_or(0)
-    }
-
-    /// Returns reason and message of a condition that is false.
-    fn unmet(&self, kind: &str) -> Option<String> {
-        let mut conditions = self.status["conditions"].as_array()?.iter();
-        let condition = conditions.find(|it| it["type"] == kind && it["status"] == "False")?;
-        Some(printable(&format!("{}: {}", text(&condition["reason"]), text(&condition["message"]))))
-    }
-
-    /// Returns the time at which the operator should have acted, if that is long ago. An operator that is
-    /// down cannot report this in a condition.
-    fn late_since(&self, now: Timestamp) -> Option<Timestamp> {
-        let due = if self.status.is_null() { self.created_at } else { time(&self.status["nextRunTime"]) };
-        due.filter(|due| now.duration_since(*due) > LATE_AFTER)
     }
 }
 
 pub(crate) fn time(value: &Value) -> Option<Timestamp> {
     text(value).parse().ok()
-}
-
-pub(crate) fn relative(at: Timestamp, now: Timestamp) -> String {
-    let distance = RunningTime(at.as_millisecond().abs_diff(now.as_millisecond()).max(1)).in_words();
-    if at > now { format!("in {distance}") } else { format!("{distance} ago") }
-}
-
-pub(crate) fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
 }
 
 #[cfg(test)]
@@ -156,8 +142,12 @@ mod tests {
     }
 
     fn hourly(status: Value) -> ScheduleView {
-        let spec = json!({"task": "Snapshot", "cron": "@hourly"});
-        ScheduleView { name: "s".to_owned(), created_at: Some(at("00:00")), spec, status }
+        view(json!({"spec": {"task": "Snapshot", "cron": "@hourly"}, "status": status}))
+    }
+
+    fn view(mut object: Value) -> ScheduleView {
+        object["metadata"] = json!({"name": "s", "creationTimestamp": at("00:00").to_string()});
+        ScheduleView::of(&serde_json::from_value(object).unwrap())
     }
 
     #[test]
@@ -178,10 +168,10 @@ mod tests {
     fn a_failure_is_one_plain_line_until_the_schedule_is_suspended() {
         let failed =
             json!({"type": "Succeeded", "status": "False", "reason": "RunFailed", "message": "a\n\x1b[2J"});
-        let (mut schedule, now) = (hourly(json!({"conditions": [failed]})), at("01:00"));
+        let (schedule, now) = (hourly(json!({"conditions": [failed]})), at("01:00"));
         assert_eq!(schedule.problems(now), ["schedule s: RunFailed: a  [2J"]);
         assert_eq!(schedule.to_json(now)["state"], "Failing");
-        schedule.spec["suspend"] = json!(true);
+        let schedule = view(json!({"spec": {"suspend": true}, "status": schedule.status}));
         assert_eq!((schedule.state(now), schedule.problems(now).len()), ("Suspended", 0));
     }
 }

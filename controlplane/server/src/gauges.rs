@@ -15,6 +15,7 @@ use basalt_model::{
 use basalt_telemetry::{Collector, Exposition};
 
 use crate::driver::{Clock, Driver};
+use crate::problem_gauges;
 
 /// Registers the help texts of the metrics that are recorded elsewhere.
 pub(crate) fn describe() {
@@ -55,9 +56,14 @@ pub(crate) fn collector(driver: Arc<OnceLock<Driver>>, data_dir: PathBuf) -> Col
                     snapshots(&mut exposition, state);
                     integrity(&mut exposition, state, Clock::new().now().wall);
                 }
-                exposition
+                (exposition, (status.role == Role::Leader).then_some(state).and_then(problem_gauges::prepare))
             });
-            let mut exposition = seen.await.unwrap_or_default();
+            let (mut exposition, count) = seen.await.unwrap_or_default();
+            if let Some(count) = count
+                && let Ok(counts) = tokio::task::spawn_blocking(count).await
+            {
+                counts.expose(&mut exposition);
+            }
             let used = tokio::task::spawn_blocking(move || directory_bytes(&data_dir)).await;
             exposition
                 .family("basalt_control_disk_used_bytes", "Bytes of the log and the snapshots")

@@ -22,6 +22,7 @@ mod membership;
 mod node_wire;
 mod peer_wire;
 mod peers;
+mod problem_gauges;
 mod recovery;
 mod relay;
 mod run;

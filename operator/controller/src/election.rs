@@ -207,6 +207,7 @@ impl Election {
             metadata: ObjectMeta {
                 name: Some(self.config.name.clone()),
                 namespace: Some(self.config.namespace.clone()),
+                labels: Some([(basalt_problems::LEASE_LABEL.to_owned(), "true".to_owned())].into()),
                 resource_version: present.and_then(ResourceExt::resource_version),
                 uid: present.and_then(ResourceExt::uid),
                 ..ObjectMeta::default()

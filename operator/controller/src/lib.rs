@@ -22,6 +22,7 @@ pub mod leadership;
 pub mod managed;
 pub mod meters;
 pub mod operator;
+mod problems;
 pub mod proofs;
 pub mod quiesce;
 pub mod reconcile;

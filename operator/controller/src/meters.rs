@@ -94,11 +94,14 @@ struct Counts {
     waiting: u32,
     schedules: Vec<Schedule>,
     backups: Option<gauges::Objects>,
+    problems: Option<basalt_problems::Counts>,
 }
 
+const NO_COUNTS: Counts =
+    Counts { objects: BTreeMap::new(), waiting: 0, schedules: Vec::new(), backups: None, problems: None };
+
 /// Locked for a moment when objects are counted and at scrapes.
-static COUNTS: Mutex<Counts> =
-    Mutex::new(Counts { objects: BTreeMap::new(), waiting: 0, schedules: Vec::new(), backups: None });
+static COUNTS: Mutex<Counts> = Mutex::new(NO_COUNTS);
 
 impl LeaderCounts {
     /// Gauges of a process that begins to lead.
@@ -119,7 +122,7 @@ impl LeaderCounts {
 
 impl Drop for LeaderCounts {
     fn drop(&mut self) {
-        *counts() = Counts { objects: BTreeMap::new(), waiting: 0, schedules: Vec::new(), backups: None };
+        *counts() = NO_COUNTS;
     }
 }
 
@@ -131,6 +134,11 @@ pub(crate) fn schedules(all: Vec<Schedule>) {
 /// Replaces the targets, backups and restores that are shown, likewise.
 pub(crate) fn backups(all: gauges::Objects) {
     counts().backups = Some(all);
+}
+
+/// Replaces the numbers of problems, likewise.
+pub(crate) fn problems(all: basalt_problems::Counts) {
+    counts().problems = Some(all);
 }
 
 fn counts() -> MutexGuard<'static, Counts> {
@@ -151,6 +159,9 @@ fn exposition() -> Exposition {
     exposition
         .family("basalt_operator_waiting_objects", "Objects whose reconciliation waits to be tried again")
         .sample(&[], counts.waiting.into());
+    if let Some(problems) = &counts.problems {
+        problems.expose(&mut exposition);
+    }
     expose_schedules(&counts.schedules, &mut exposition);
     counts.backups.as_ref().unwrap_or(&gauges::Objects::default()).expose(&mut exposition);
     exposition

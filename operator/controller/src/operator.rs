@@ -30,6 +30,7 @@ use crate::kubernetes;
 use crate::leadership::Leadership;
 use crate::managed::Managed;
 use crate::meters::{self, LeaderCounts};
+use crate::problems::Problems;
 use crate::proofs::ProofReader;
 use crate::quiesce::Quiescer;
 use crate::reconcile::{Context, reconcile, retry_after_error};
@@ -205,7 +206,12 @@ async fn lead(
         count(&volumes, &nodes, &snapshots, &backoff),
         async {
             listed(&volumes, &nodes, &snapshots, &gates.resources).await;
-            schedules.run(&volumes, &snapshots).await;
+            let problems = Problems {
+                operator,
+                records: &watch_cache,
+                caches: (&nodes, &volumes, &snapshots, &backups),
+            };
+            tokio::join!(schedules.run(&volumes, &snapshots), Box::pin(problems.run()));
         },
         Groups { kube, control, quiescer, store: &store, leadership, snapshots: &snapshots }.run(),
         Box::pin(Backups::new(operator, &context).run(&volumes, &watch_cache, &backups)),

@@ -7,15 +7,15 @@ mod catalogue;
 mod claim;
 mod image;
 mod lifecycle;
-mod objects;
+pub(crate) mod objects;
 mod read;
 mod restore;
 mod restore_claims;
 mod standbys;
 mod target;
 
-pub(crate) use self::objects::status;
 pub(crate) use self::standbys::Standbys;
+pub(crate) use self::{claim::choose_class, image::check_image_path, restore::CLAIM_ANNOTATION};
 use crate::output::Format;
 use crate::settings::Settings;
 
@@ -24,6 +24,7 @@ pub(crate) enum BackupCommand {
     /// Back up a volume or a snapshot
     Create(lifecycle::CreateArguments),
     /// List the backups in a store, with their claims and times
+    #[command(alias = "ls")]
     List(read::ListArguments),
     /// Read a backup to this machine and check it, without restoring it
     Verify(read::VerifyArguments),

@@ -1,16 +1,11 @@
-//! Untyped access to the Kubernetes objects of backups and restores.
+//! Untyped access to the Kubernetes objects of backups, restores and moves.
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use basalt_crds::backup_target::v2::BackupTarget;
-use basalt_crds::{Backup, GroupSnapshot, Volume};
 use basalt_plan::backup::{CONSENT_ANNOTATION, NEWER_BACKUP_UNAVAILABLE};
-use basalt_ui::Activity;
-use k8s_openapi::jiff::Timestamp;
 use kube::Resource;
 use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 
-use super::Standbys;
 use crate::kubernetes::{KubeError, Kubernetes, object_name};
 use crate::settings::Settings;
 use crate::wait::Poll;
@@ -20,7 +15,7 @@ const FINAL: [&str; 5] =
     ["BackupDamaged", "BackupKeyNeeded", "BackupMismatch", "BackupNotFound", "TargetInvalid"];
 
 /// Objects of one kind.
-pub(super) struct Objects {
+pub(crate) struct Objects {
     kubernetes: Kubernetes,
     resource: ApiResource,
     api: Api<DynamicObject>,
@@ -36,62 +31,37 @@ pub(super) async fn connect(settings: &Settings) -> anyhow::Result<Kubernetes> {
     settings.kubernetes().await
 }
 
-/// Returns the lines of `status` for targets, backups, restores, group snapshots and reverts, and the
-/// standbys.
-pub(crate) async fn status(settings: &Settings) -> (Vec<String>, Standbys) {
-    let (all, standbys) = settings.read_optional("backups", activities).await;
-    (Activity::problems(&Vec::from_iter(&all), Timestamp::now()), standbys)
-}
-
-async fn activities(kubernetes: &Kubernetes) -> Result<(Vec<Activity>, Standbys), KubeError> {
-    let kinds = [
-        Objects::of::<BackupTarget>,
-        Objects::of::<Backup>,
-        Objects::of::<GroupSnapshot>,
-        Objects::of::<Volume>,
-    ];
-    let (mut all, mut standbys) = (Vec::new(), Standbys::default());
-    for objects in kinds.map(|of| of(kubernetes)) {
-        let mut note = |object: DynamicObject| {
-            all.extend(Activity::of(&objects.resource.kind, &object));
-            standbys.note(&object);
-        };
-        objects.visit(&mut note).await?;
-    }
-    Ok((all, standbys))
-}
-
 impl Objects {
-    pub(super) fn of<K: Resource<DynamicType = ()>>(kubernetes: &Kubernetes) -> Self {
+    pub(crate) fn of<K: Resource<DynamicType = ()>>(kubernetes: &Kubernetes) -> Self {
         let resource = ApiResource::erase::<K>(&());
         let api = Api::all_with(kubernetes.client.clone(), &resource);
         Self { kubernetes: kubernetes.clone(), resource, api }
     }
 
-    pub(super) fn within(mut self, namespace: &str) -> Self {
+    pub(crate) fn within(mut self, namespace: &str) -> Self {
         self.api = Api::namespaced_with(self.kubernetes.client.clone(), namespace, &self.resource);
         self
     }
 
-    pub(super) async fn get(&self, name: &str) -> anyhow::Result<Option<Value>> {
+    pub(crate) async fn get(&self, name: &str) -> anyhow::Result<Option<Value>> {
         object_name(name).map_err(|why| anyhow!(why))?;
         let object = self.kubernetes.ask(&self.action("read", name), self.api.get_opt(name)).await?;
         Ok(object.map(|object| json!(object)))
     }
 
-    pub(super) async fn require(&self, name: &str) -> anyhow::Result<Value> {
+    pub(crate) async fn require(&self, name: &str) -> anyhow::Result<Value> {
         self.get(name).await?.with_context(|| format!("there is no {} {name}", self.resource.kind))
     }
 
     /// Lists the objects that `keep` chooses.
-    pub(super) async fn list(&self, keep: &dyn Fn(&Value) -> bool) -> anyhow::Result<Vec<Value>> {
+    pub(crate) async fn list(&self, keep: &dyn Fn(&Value) -> bool) -> anyhow::Result<Vec<Value>> {
         let mut kept = Vec::new();
         self.visit(&mut |object| kept.extend(Some(json!(object)).filter(keep))).await?;
         Ok(kept)
     }
 
     /// Creates an object from its metadata and spec.
-    pub(super) async fn create(&self, object: &Value, dry_run: bool) -> anyhow::Result<Value> {
+    pub(crate) async fn create(&self, object: &Value, dry_run: bool) -> anyhow::Result<Value> {
         let (action, mut object) = (self.action("create", name_of(object)), object.clone());
         (object["apiVersion"], object["kind"]) =
             (json!(self.resource.api_version), json!(self.resource.kind));
@@ -106,7 +76,7 @@ impl Objects {
     }
 
     /// Applies a merge patch. The UID makes this fail if the object was replaced.
-    pub(super) async fn merge(&self, object: &Value, mut patch: Value) -> anyhow::Result<()> {
+    pub(crate) async fn merge(&self, object: &Value, mut patch: Value) -> anyhow::Result<()> {
         patch["metadata"]["uid"] = object["metadata"]["uid"].clone();
         let patch = Patch::Merge(patch);
         let (name, parameters) = (name_of(object), PatchParams::default());
@@ -118,6 +88,17 @@ impl Objects {
         let parameters = DeleteParams::default();
         self.kubernetes.ask(&self.action("delete", name), self.api.delete(name, &parameters)).await?;
         Ok(())
+    }
+
+    /// Deletes an object, unless it is gone. The UID makes this fail if it was replaced.
+    pub(crate) async fn delete_exactly(&self, object: &Value) -> anyhow::Result<()> {
+        let (name, uid) = (name_of(object), Some(text(&object["metadata"]["uid"]).to_owned()));
+        let parameters =
+            DeleteParams::default().preconditions(kube::api::Preconditions { uid, resource_version: None });
+        match self.kubernetes.ask(&self.action("delete", name), self.api.delete(name, &parameters)).await {
+            Ok(_) | Err(KubeError::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Polls an object until `is_done` holds for its status.
@@ -157,27 +138,27 @@ impl Objects {
 }
 
 /// Returns a string of an object, or an empty one.
-pub(super) fn text(value: &Value) -> &str {
+pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-pub(super) fn name_of(object: &Value) -> &str {
+pub(crate) fn name_of(object: &Value) -> &str {
     text(&object["metadata"]["name"])
 }
 
 /// Makes a name that begins like `stem`, and is no longer than 63 characters.
-pub(super) fn fresh_name(stem: &str) -> String {
+pub(crate) fn fresh_name(stem: &str) -> String {
     let stem: String =
         stem.chars().take(54).map(|it| if it.is_ascii_alphanumeric() { it } else { '-' }).collect();
     format!("{stem}-{:08x}", uuid::Uuid::new_v4().as_fields().0)
 }
 
-pub(super) fn is_ready(status: &Value) -> bool {
+pub(crate) fn is_ready(status: &Value) -> bool {
     ready(status)["status"] == "True"
 }
 
 /// Describes the condition `Ready` and the progress.
-pub(super) fn state(status: &Value) -> String {
+pub(crate) fn state(status: &Value) -> String {
     let percent = status["progress"].as_u64().or(status["restore"]["progress"].as_u64());
     let percent = percent.map(|percent| format!(" ({percent}%)")).unwrap_or_default();
     match ready(status) {

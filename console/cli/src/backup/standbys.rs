@@ -4,7 +4,6 @@ use anyhow::ensure;
 use basalt_crds::{Volume, format_bytes};
 use basalt_model::RunningTime;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::DynamicObject;
 use serde_json::{Value, json};
 
 use super::objects::{Objects, name_of, text};
@@ -22,14 +21,12 @@ impl Standbys {
         settings.read_optional("standbys", read).await
     }
 
-    /// Prints the standby of this name, and returns false if there is none.
-    pub(crate) async fn show(settings: &Settings, name: &str, format: Format) -> anyhow::Result<bool> {
-        let mut found = Self::if_known(settings).await;
-        found.0.retain(|standby| standby["name"] == name);
+    /// Prints the standbys in place of a volume, and returns false if there are none.
+    pub(crate) fn show(&self, format: Format) -> anyhow::Result<bool> {
         match format {
-            _ if found.0.is_empty() => return Ok(false),
-            Format::Json => print_json(&found.add_to(json!({"volumes": []})))?,
-            Format::Table => found.print(),
+            _ if self.0.is_empty() => return Ok(false),
+            Format::Json => print_json(&self.add_to(json!({"volumes": []})))?,
+            Format::Table => self.print(),
         }
         Ok(true)
     }
@@ -64,8 +61,8 @@ impl Standbys {
     }
 
     /// Adds an object if it is a standby.
-    pub(super) fn note(&mut self, object: &DynamicObject) {
-        self.0.extend(document(&json!(object), Timestamp::now()));
+    pub(crate) fn note(&mut self, object: &Value) {
+        self.0.extend(document(object, Timestamp::now()));
     }
 
     fn print(&self) {
@@ -82,7 +79,7 @@ impl Standbys {
 
 async fn read(kubernetes: &Kubernetes) -> Result<Standbys, KubeError> {
     let mut all = Standbys::default();
-    Objects::of::<Volume>(kubernetes).visit(&mut |volume| all.note(&volume)).await?;
+    Objects::of::<Volume>(kubernetes).visit(&mut |volume| all.note(&json!(volume))).await?;
     Ok(all)
 }
 

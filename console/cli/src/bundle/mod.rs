@@ -138,9 +138,13 @@ impl Collector {
                 "objects",
                 "with --control, Kubernetes is read only if KUBECONFIG or --kubeconfig names it",
             );
+            self.note_no_pods();
             return Ok(());
         }
         let release = within(self.end, settings.release_if_installed()).await.and_then(|found| found);
+        if matches!(release, Ok(None)) {
+            self.note_no_pods();
+        }
         let release =
             release.inspect_err(|error| self.archive.note("logs", &error.to_string())).ok().flatten();
         if let Ok(kubernetes) = settings.kubernetes().await {
@@ -148,11 +152,18 @@ impl Collector {
         }
         if let Some(release) = release {
             match within(self.end, release.pods(None)).await.and_then(|pods| Ok(pods?)) {
+                Ok(pods) if pods.is_empty() => self.note_no_pods(),
                 Ok(pods) => self.pods(&release, &pods, since).await?,
                 Err(error) => self.archive.note("logs", &error.to_string()),
             }
         }
         Ok(())
+    }
+
+    fn note_no_pods(&mut self) {
+        self.archive
+            .note("logs", "no pod of Basalt was found: add the logs from its machines, as with journalctl");
+        self.archive.note("metrics", "no pod of Basalt was found: add the page /metrics of each process");
     }
 
     /// Adds the report of `doctor`, and the state of the control plane as the other commands show it.
@@ -222,6 +233,9 @@ impl Collector {
 
     /// Adds the logs and metrics of the release's pods. They share the room that is left evenly.
     async fn pods(&mut self, release: &Release, pods: &[Pod], since: RunningTime) -> io::Result<()> {
+        for pod in pods.iter().filter(|pod| parts(pod).is_empty()) {
+            self.archive.note(&format!("logs/{}", pod.name_any()), "the pod has started no container");
+        }
         let parts: Vec<_> =
             pods.iter().flat_map(|pod| parts(pod).into_iter().map(move |part| (pod, part))).collect();
         let (share, end, read_timeout) = (self.archive.share(parts.len()), self.end, self.read_timeout);

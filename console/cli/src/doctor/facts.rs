@@ -3,25 +3,25 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use basalt_crds::backup_target::v2::BackupTarget;
+use basalt_crds::GROUP;
 use basalt_crds::storage_cluster::STORAGE_LABEL;
-use basalt_crds::{Backup, GROUP, GroupSnapshot, Schedule, Snapshot, StorageCluster, StorageNode, Volume};
 use basalt_model::RunningTime;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
 use k8s_openapi::apimachinery::pkg::version::Info;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Api, ApiResource, DynamicObject, ListParams};
+use kube::api::{Api, DynamicObject, ListParams};
 use kube::{Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::probe::Probe;
-use super::{Findings, machines};
+use super::{Findings, karpenter, machines};
 use crate::claims::Claims;
 use crate::cluster::{self, Summary};
 use crate::kubernetes::{KubeError, Kubernetes};
+use crate::problems;
 use crate::release::Release;
 use crate::settings::Settings;
 
@@ -46,6 +46,8 @@ pub(crate) struct Facts {
     pub(super) version: Option<Info>,
     /// Nodes that run Linux on a machine.
     pub(super) nodes: Option<Vec<Node>>,
+    /// Spec and status of Karpenter's NodeClaims.
+    pub(super) node_claims: Option<Vec<Value>>,
     /// Heartbeats of the kubelets.
     pub(super) leases: Option<Vec<Lease>>,
     /// Pods of the release.
@@ -60,6 +62,10 @@ pub(crate) struct Facts {
     pub(super) attachments: Option<Vec<VolumeAttachment>>,
     /// Basalt's own objects with their kinds. They are untyped, so that those of any version can be read.
     pub(super) objects: Option<Vec<(String, DynamicObject)>>,
+    /// True if `objects` has all BackupTargets.
+    pub(super) has_targets: bool,
+    /// Lease of the operator, if it has lapsed.
+    pub(super) operator_lease: Option<basalt_problems::Lease>,
     pub(super) probes: Option<BTreeMap<String, Probe>>,
 }
 
@@ -104,6 +110,8 @@ impl Facts {
             Err(error) => self.gaps.fail("the release", &error.to_string(), "name its namespace with -n"),
         }
         self.nodes = self.list(Api::all(client.clone()), is_machine).await;
+        let node_claims = karpenter::read(&kubernetes, self.nodes.as_deref().unwrap_or_default()).await;
+        self.node_claims = self.known(node_claims);
         self.leases = self.list(Api::namespaced(client.clone(), "kube-node-lease"), |_| true).await;
         self.read_objects(&kubernetes).await;
         if let Some(release) = self.release.clone() {
@@ -127,36 +135,24 @@ impl Facts {
             self.attachments = self
                 .list(Api::all(client.clone()), |one: &VolumeAttachment| one.spec.attacher == GROUP)
                 .await;
+            let lease =
+                problems::lapsed_lease(&kubernetes, self.release.as_ref().map(|it| &*it.namespace)).await;
+            self.operator_lease = self.known(lease).flatten();
             self.claims = self.known(Claims::read(&kubernetes).await).unwrap_or_default();
         }
         Ok(())
     }
 
     async fn read_objects(&mut self, kubernetes: &Kubernetes) {
-        let kinds = [
-            ApiResource::erase::<StorageCluster>(&()),
-            ApiResource::erase::<StorageNode>(&()),
-            ApiResource::erase::<Volume>(&()),
-            ApiResource::erase::<Snapshot>(&()),
-            ApiResource::erase::<Schedule>(&()),
-            ApiResource::erase::<GroupSnapshot>(&()),
-            ApiResource::erase::<BackupTarget>(&()),
-            ApiResource::erase::<Backup>(&()),
-        ];
-        for resource in kinds {
-            let (api, mut objects) =
-                (Api::<DynamicObject>::all_with(kubernetes.client.clone(), &resource), Vec::new());
-            let add = |mut object: DynamicObject| {
-                object.metadata.managed_fields = None;
-                objects.push((resource.kind.clone(), object));
+        for (kind, plural) in basalt_problems::KINDS {
+            let mut objects = Vec::new();
+            let mut add = |mut object: DynamicObject| {
+                object.managed_fields_mut().iter_mut().for_each(|write| write.fields_v1 = None);
+                objects.push((kind.to_owned(), object));
             };
-            match kubernetes.visit(&api, &resource.plural, ListParams::default(), add).await {
-                Err(KubeError::NotFound { .. }) => {}
-                listed => {
-                    if self.known(listed).is_some() {
-                        self.objects.get_or_insert_default().append(&mut objects);
-                    }
-                }
+            if self.known(problems::visit(kubernetes, (kind, plural), &mut add).await).is_some() {
+                self.has_targets |= kind == "BackupTarget";
+                self.objects.get_or_insert_default().append(&mut objects);
             }
         }
     }
@@ -199,7 +195,7 @@ impl Facts {
 
 /// Reports the sources that could not be read.
 pub(super) fn gaps(facts: &Facts, findings: &mut Findings) -> Option<()> {
-    findings.0.clone_from(&facts.gaps.0);
+    findings.subjects.clone_from(&facts.gaps.subjects);
     Some(())
 }
 

@@ -5,8 +5,10 @@
 //! functions of the facts. Begin with [`CHECKS`].
 
 mod facts;
+mod karpenter;
 mod machines;
 mod probe;
+mod problems;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -16,6 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use basalt_model::RunningTime;
+pub(crate) use basalt_problems::STUCK_AFTER;
+use basalt_problems::some_of;
 use serde_json::{Value, json};
 
 pub(crate) use self::facts::Facts;
@@ -26,34 +30,24 @@ use crate::settings::Settings;
 const UNHEALTHY: u8 = 3;
 /// Findings of a check, and subjects of a finding, that are printed for people. JSON has all.
 const SHOWN_MAX: usize = 10;
-/// Default age at which unfinished work counts as stuck.
-pub(crate) const STUCK_AFTER: RunningTime = RunningTime(5 * 60_000);
 
 /// Part of a check. Returns `None` if a fact that it needs is unknown.
 type Rule = fn(&Facts, &mut Findings) -> Option<()>;
 
 /// All checks, in the order of the output.
-const CHECKS: [(&str, &[Rule]); 11] = [
+const CHECKS: [(&str, &[Rule]); 12] = [
     ("access", &[facts::gaps]),
     ("kernels", &[machines::kernels]),
-    ("modules", &[machines::offered_methods, storage::modules, probe::modules]),
+    ("modules", &[machines::offered_methods, probe::modules]),
     ("ports", &[machines::taken_ports, storage::ports, probe::ports]),
     ("clocks", &[machines::clocks]),
     ("versions", &[machines::kubernetes_version, storage::versions]),
-    ("zones", &[machines::zones, machines::members, storage::zones]),
+    ("zones", &[machines::zones, machines::members]),
     ("room", &[machines::pressure, storage::room]),
-    ("health", &[machines::readiness, storage::pods, storage::health]),
-    (
-        "work",
-        &[
-            storage::stuck_objects,
-            storage::stuck_claims,
-            storage::stuck_work,
-            storage::schedules,
-            storage::backups,
-        ],
-    ),
+    ("health", &[machines::readiness, storage::pods]),
+    ("work", &[storage::stuck_claims]),
     ("logins", &[storage::logins]),
+    ("lifetime", &[karpenter::lifetimes]),
 ];
 
 #[derive(Debug, clap::Args)]
@@ -85,7 +79,14 @@ enum Severity {
 
 /// Findings of one check, the worst first. Subjects with the same message and remedy share a finding.
 #[derive(Debug, Default)]
-struct Findings(BTreeMap<(Reverse<Severity>, String, String), BTreeSet<String>>);
+struct Findings {
+    subjects: BTreeMap<Key, BTreeSet<String>>,
+    /// Objects that a finding affects.
+    affects: BTreeMap<Key, BTreeSet<String>>,
+}
+
+/// Severity, message and remedy.
+type Key = (Reverse<Severity>, String, String);
 
 /// Findings of each check; `None` for one that was skipped.
 #[derive(Debug)]
@@ -118,10 +119,12 @@ pub(crate) async fn run(
 impl Report {
     /// Runs all checks.
     pub(crate) fn of(facts: &Facts) -> Self {
+        let entries = problems::of(facts);
         let check = |(name, rules): (&'static str, &[Rule])| {
             let mut findings = Findings::default();
             let ran = rules.iter().filter_map(|rule| rule(facts, &mut findings)).count();
-            (name, (ran > 0).then_some(findings))
+            let is_covered = problems::add(facts, &entries, name, &mut findings);
+            (name, (ran > 0 || is_covered).then_some(findings))
         };
         Self { is_installed: !facts.is_before_install, checks: CHECKS.map(check).into() }
     }
@@ -131,8 +134,11 @@ impl Report {
         let checks =
             self.checks.iter().map(|(name, found)| json!({ "name": name, "status": status(found.as_ref()) }));
         let findings = self.checks.iter().flat_map(|(check, found)| {
-            found.iter().flat_map(|found| &found.0).map(move |((severity, message, remedy), subjects)| {
-                json!({ "check": check, "severity": severity.0.word(), "subjects": subjects, "message": message, "remedy": remedy })
+            found.iter().flat_map(|found| &found.subjects).map(move |(key, subjects)| {
+                let (severity, message, remedy) = key;
+                let affects = Vec::from_iter(found.iter().filter_map(|it| it.affects.get(key)).flatten());
+                json!({ "check": check, "severity": severity.0.word(), "subjects": subjects,
+                    "message": message, "remedy": remedy, "affects": affects })
             })
         });
         json!({
@@ -148,12 +154,14 @@ impl Report {
         let mut lines = Vec::new();
         for (name, found) in &self.checks {
             lines.push(format!("{name:10}{}", status(found.as_ref())));
-            let Some(Findings(found)) = found else { continue };
-            for ((severity, message, remedy), subjects) in found.iter().take(SHOWN_MAX) {
+            let Some(Findings { subjects: found, affects }) = found else { continue };
+            for (key @ (severity, message, remedy), subjects) in found.iter().take(SHOWN_MAX) {
                 let more = subjects.len().saturating_sub(SHOWN_MAX);
                 let more = if more == 0 { String::new() } else { format!(" and {more} more") };
                 let subjects = subjects.iter().take(SHOWN_MAX).cloned().collect::<Vec<_>>().join(", ");
                 lines.push(format!("  {}: {subjects}{more}: {message}", severity.0.word()));
+                let affects = affects.get(key).filter(|all| !all.is_empty());
+                lines.extend(affects.map(|all| format!("    affects: {}", some_of(all))));
                 lines.push(format!("    remedy: {remedy}"));
             }
             if found.len() > SHOWN_MAX {
@@ -172,13 +180,13 @@ impl Report {
     }
 
     fn count(&self, severity: Severity) -> usize {
-        let all = self.checks.iter().flat_map(|(_, found)| found).flat_map(|found| found.0.keys());
+        let all = self.checks.iter().flat_map(|(_, found)| found).flat_map(|found| found.subjects.keys());
         all.filter(|(found, ..)| found.0 == severity).count()
     }
 }
 
 fn status(found: Option<&Findings>) -> &'static str {
-    found.map_or("skipped", |found| found.0.keys().next().map_or("ok", |(worst, ..)| worst.0.word()))
+    found.map_or("skipped", |found| found.subjects.keys().next().map_or("ok", |(worst, ..)| worst.0.word()))
 }
 
 impl Severity {
@@ -193,7 +201,7 @@ impl Severity {
 impl Findings {
     fn add(&mut self, severity: Severity, subject: &str, message: &str, remedy: &str) {
         let key = (Reverse(severity), message.to_owned(), remedy.to_owned());
-        self.0.entry(key).or_default().insert(subject.to_owned());
+        self.subjects.entry(key).or_default().insert(subject.to_owned());
     }
 
     fn warn(&mut self, subject: &str, message: &str, remedy: &str) {

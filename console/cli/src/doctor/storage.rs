@@ -1,129 +1,21 @@
-//! Checks of an installed cluster: its pods, its objects, and the state of its control plane.
-
-use std::collections::BTreeSet;
+//! Checks of an installed cluster: its pods and claims, and risks that are no problem yet.
 
 use basalt_crds::storage_cluster::COMPONENT_LABEL;
-use basalt_model::{VolumeState, space};
-use basalt_ui::Activity;
+use basalt_model::space;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
-use serde_json::Value;
 
-use super::Severity::{self, Error, Warning};
 use super::facts::label;
 use super::{Facts, Findings};
 use crate::output::bytes;
 use crate::release::is_ready;
 
 const GROW: &str = "delete snapshots or volumes, or add disks; see docs/operate/pools.md";
-const REPLICAS: &str = "see docs/operate/replicas.md";
 
-/// Check, severity and remedy.
-type Class = (&'static str, Severity, &'static str);
-
-/// Class of a line of `status`, by the first of these words that it has. A line without
-/// a class tells of work in progress.
-const LINES: [(&str, Option<Class>); 32] = [
-    (
-        ": KeyUnavailable: ",
-        Some(("health", Error, "restore the key, or copy the data out now; see docs/guide/encryption.md")),
-    ),
-    (": KeyStuck: ", Some(("work", Warning, "repair the key store; see docs/guide/encryption.md"))),
-    ("drain of node ", Some(("work", Warning, "see docs/operate/maintenance.md"))),
-    ("rebalance: ", None),
-    (": Evacuat", Some(("health", Warning, "replace the disk; see docs/operate/disks.md"))),
-    (": BlocksLost: ", Some(("health", Error, "follow the message; see docs/operate/corruption.md"))),
-    (": ReplicasDiffer: ", Some(("health", Error, "check the data; see docs/operate/corruption.md"))),
-    (": BadBlocks: ", Some(("health", Warning, "wait for the repair; see docs/operate/corruption.md"))),
-    (": DiskCorrupts: ", Some(("health", Error, "replace the disk; see docs/operate/corruption.md"))),
-    (": ReplacementBlocked: ", Some(("work", Warning, "see docs/operate/disks.md"))),
-    (": Full: ", Some(("room", Error, GROW))),
-    (": OutOfSpace: ", Some(("room", Error, GROW))),
-    (": NearFull: ", Some(("room", Warning, GROW))),
-    (": Unavailable: Locked: ", Some(("health", Error, "bring its key back; see docs/guide/encryption.md"))),
-    (
-        ": Unavailable: ",
-        Some(("health", Error, "bring its nodes and disks back; see docs/operate/replicas.md")),
-    ),
-    (
-        ": Faulted: ",
-        Some(("health", Error, "bring its disks back, or recover it; see docs/operate/replicas.md")),
-    ),
-    (
-        ": DrainBlocked: ",
-        Some((
-            "work",
-            Warning,
-            "make room on other nodes, or cancel the drain; see docs/operate/maintenance.md",
-        )),
-    ),
-    (": NoPoolFits: ", Some(("room", Warning, "add a node or pool that the volume's topology allows"))),
-    (": ZoneShared: ", Some(("zones", Warning, "add a pool with room in another zone"))),
-    (": ListenFailed: ", Some(("ports", Error, "free the port, or change the StorageNode's listeners"))),
-    (
-        ": Degraded: ",
-        Some(("health", Warning, "wait for the rebuild; if none runs, see docs/operate/replicas.md")),
-    ),
-    (": Creating: ", None),
-    (": Deleting: ", None),
-    (": Draining: ", None),
-    (": Applying: ", None),
-    (": Attaching: ", None),
-    (": Detaching: ", None),
-    (": being copied ", None),
-    (": Rdma", Some(("modules", Warning, "hosts use TCP meanwhile; see docs/guide/rdma.md"))),
-    (
-        ": CacheLost: ",
-        Some(("health", Error, "bring its disks back, or abandon the pool; see docs/guide/cache.md")),
-    ),
-    (": CacheOffline: ", Some(("health", Warning, "replace or remove the cache; see docs/guide/cache.md"))),
-    (", pool ", Some(("health", Error, "see docs/operate/disks.md and docs/operate/pools.md"))),
-];
-
-/// Adds the lines of `status` that belong to a check.
-fn lines(facts: &Facts, check: &str, findings: &mut Findings) -> Option<()> {
-    for line in &facts.control.as_ref()?.problems {
-        let known = LINES.iter().find(|(word, _)| line.contains(word)).map(|(_, class)| *class);
-        let class = known.unwrap_or_else(|| {
-            Some(match line.split(' ').next() {
-                Some("member") => ("health", Error, "start or replace it; see docs/operate/control-plane.md"),
-                Some("node") => ("health", Error, "read its daemon's log; see docs/operate/nodes.md"),
-                _ => ("health", Warning, REPLICAS),
-            })
-        });
-        let Some((_, severity, remedy)) = class.filter(|(name, ..)| *name == check) else { continue };
-        let parts = line.split_once(": ").filter(|_| !line.starts_with("member "));
-        let (subject, message) = parts.unwrap_or(("the control plane", line));
-        findings.add(severity, &with_claim(facts, subject), message, remedy);
-    }
-    Some(())
-}
-
-fn with_claim(facts: &Facts, subject: &str) -> String {
+pub(super) fn with_claim(facts: &Facts, subject: &str) -> String {
     let claim = subject.strip_prefix("volume ").and_then(|name| facts.claims.named(name));
     claim.map_or_else(|| subject.to_owned(), |claim| format!("{subject} (claim {claim})"))
-}
-
-pub(super) fn health(facts: &Facts, findings: &mut Findings) -> Option<()> {
-    let now = crate::integrity::now();
-    for volume in &facts.control.as_ref()?.volumes {
-        if volume.integrity.as_ref().is_some_and(|integrity| integrity.is_overdue(now)) {
-            let subject = with_claim(facts, &format!("volume {}", volume.name));
-            let remedy = "raise --data-scrub-rate or spec.scrubInterval; see docs/operate/corruption.md";
-            findings.add(Warning, &subject, "no scrub has ended for two intervals", remedy);
-        }
-    }
-    lines(facts, "health", findings)
-}
-
-pub(super) fn zones(facts: &Facts, findings: &mut Findings) -> Option<()> {
-    lines(facts, "zones", findings)
-}
-
-pub(super) fn modules(facts: &Facts, findings: &mut Findings) -> Option<()> {
-    lines(facts, "modules", findings)
 }
 
 /// Lists the attachments that a host gets by a name alone, and secrets that keep nobody out.
@@ -176,7 +68,7 @@ pub(super) fn ports(facts: &Facts, findings: &mut Findings) -> Option<()> {
             findings.warn(&format!("node {}", node.name), "its daemon runs, and is not connected", remedy);
         }
     }
-    lines(facts, "ports", findings)
+    Some(())
 }
 
 fn has_running_container(pod: &Pod) -> bool {
@@ -252,7 +144,7 @@ pub(super) fn room(facts: &Facts, findings: &mut Findings) -> Option<()> {
             findings.warn(&format!("node {}", node.name), &message, GROW);
         }
     }
-    lines(facts, "room", findings)
+    Some(())
 }
 
 pub(super) fn pods(facts: &Facts, findings: &mut Findings) -> Option<()> {
@@ -266,13 +158,6 @@ pub(super) fn pods(facts: &Facts, findings: &mut Findings) -> Option<()> {
         let remedy =
             format!("read the events with `kubectl -n {namespace} describe deployment basalt-operator`");
         findings.fail("the operator", &format!("it has no pod in namespace {namespace}"), &remedy);
-    }
-    if let Some(ready) = facts.cluster().and_then(|cluster| unmet(cluster, "Ready")) {
-        let is_moving = facts
-            .cluster()
-            .is_some_and(|cluster| matches!(cluster["status"]["phase"].as_str(), Some("Upgrading")));
-        let remedy = "see docs/operate/troubleshooting.md#the-storagecluster-is-not-ready";
-        findings.add(if is_moving { Warning } else { Error }, "the StorageCluster", &words(ready), remedy);
     }
     Some(())
 }
@@ -289,36 +174,6 @@ fn why_not_ready(pod: &Pod) -> Option<String> {
         waiting.or(status.message.clone()).or_else(|| unmet.find_map(|condition| condition.message.clone()));
     (status.phase.as_deref() != Some("Succeeded"))
         .then(|| why.unwrap_or_else(|| "it is not ready".to_owned()))
-}
-
-/// Finds objects whose deletion or last change has waited for too long.
-pub(super) fn stuck_objects(facts: &Facts, findings: &mut Findings) -> Option<()> {
-    for (kind, object) in facts.objects.as_ref().filter(|_| !facts.is_before_install)? {
-        let subject = with_claim(facts, &format!("{} {}", kind.to_lowercase(), object.name_any()));
-        let unapplied =
-            ["Synced", "AttachmentsSynced"].into_iter().find_map(|name| unmet(&object.data, name));
-        let unapplied = unapplied.filter(|_| !Activity::is_fetching(object));
-        let is_old = |condition: &&Value| {
-            let since =
-                condition["lastTransitionTime"].as_str().and_then(|time| time.parse::<Timestamp>().ok());
-            since.is_some_and(|since| since <= facts.stuck_since)
-        };
-        if is_stuck(facts, object.metadata.deletion_timestamp.as_ref()) {
-            let why =
-                unapplied.or_else(|| unmet(&object.data, "Ready")).map(|why| format!(": {}", words(why)));
-            let remedy = "remove the cause, not the finalizer; docs/reference/reasons.md explains the reason";
-            findings.warn(&subject, &format!("its deletion waits{}", why.unwrap_or_default()), remedy);
-        } else if let Some(condition) = unapplied.filter(is_old) {
-            let remedy =
-                "correct its spec, or remove the cause; docs/reference/reasons.md explains the reason";
-            findings.warn(&subject, &format!("its spec is not in effect: {}", words(condition)), remedy);
-        } else if object.data["status"].is_null()
-            && is_stuck(facts, object.metadata.creation_timestamp.as_ref())
-        {
-            findings.warn(&subject, "it has no status", "check that the operator runs, and read its log");
-        }
-    }
-    Some(())
 }
 
 /// Finds claims that wait for a volume, and attachments that fail.
@@ -364,62 +219,6 @@ pub(super) fn stuck_claims(facts: &Facts, findings: &mut Findings) -> Option<()>
     Some(())
 }
 
-/// Finds blocked drains, and volumes and snapshots that their nodes do not create.
-pub(super) fn stuck_work(facts: &Facts, findings: &mut Findings) -> Option<()> {
-    let control = facts.control.as_ref()?;
-    let since = u64::try_from(facts.stuck_since.as_millisecond()).unwrap_or(0);
-    let volumes =
-        control.volumes.iter().map(|one| (format!("volume {}", one.name), &one.state, one.created_at));
-    let snapshots =
-        control.snapshots.iter().map(|one| (format!("snapshot {}", one.name), &one.state, one.created_at));
-    let late =
-        volumes.chain(snapshots).filter(|(_, state, at)| **state == VolumeState::Creating && at.0 <= since);
-    let late: BTreeSet<_> = late.map(|(subject, ..)| subject).collect();
-    for (subject, why) in control.problems.iter().filter_map(|line| line.split_once(": Creating: ")) {
-        if late.contains(subject) {
-            findings.warn(
-                &with_claim(facts, subject),
-                &format!("its creation is {why}"),
-                "bring that node's daemon and pool back",
-            );
-        }
-    }
-    lines(facts, "work", findings)
-}
-
-/// Finds schedules that are late, fail or cannot run.
-pub(super) fn schedules(facts: &Facts, findings: &mut Findings) -> Option<()> {
-    let objects = facts.objects.as_ref().filter(|_| !facts.is_before_install)?;
-    for (_, object) in objects.iter().filter(|(kind, _)| kind == "Schedule") {
-        let lines = basalt_ui::ScheduleView::of(object).problems(Timestamp::now());
-        for (subject, message) in lines.iter().filter_map(|line| line.split_once(": ")) {
-            findings.warn(subject, message, "see docs/operate/schedules.md");
-        }
-    }
-    Some(())
-}
-
-/// Finds targets, backups, restores, group snapshots and reverts that fail, and standbys with old data.
-pub(super) fn backups(facts: &Facts, findings: &mut Findings) -> Option<()> {
-    let objects = facts.objects.as_ref().filter(|_| !facts.is_before_install)?;
-    let all: Vec<_> = objects.iter().flat_map(|(kind, object)| Activity::of(kind, object)).collect();
-    let lines = Activity::problems(&Vec::from_iter(&all), Timestamp::now());
-    for (subject, message) in lines.iter().filter_map(|line| line.split_once(": ")) {
-        findings.warn(subject, message, "see docs/operate/backups.md and docs/reference/reasons.md");
-    }
-    Some(())
-}
-
 fn is_stuck(facts: &Facts, since: Option<&Time>) -> bool {
     since.is_some_and(|since| since.0 <= facts.stuck_since)
-}
-
-/// Returns a condition of an object, unless it is true.
-fn unmet<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
-    let conditions = object["status"]["conditions"].as_array()?;
-    conditions.iter().find(|condition| condition["type"] == name && condition["status"] != "True")
-}
-
-fn words(condition: &Value) -> String {
-    ["reason", "message"].map(|field| condition[field].as_str().unwrap_or_default()).join(": ")
 }

@@ -10,10 +10,25 @@ use serde::de::DeserializeOwned;
 use super::probe::Probe;
 use super::*;
 use crate::cluster::Summary;
-use crate::document::tests::{a_node, a_volume};
+use crate::document::tests as faulted;
 
 fn parsed<T: DeserializeOwned>(value: Value) -> Option<T> {
     Some(serde_json::from_value(value).unwrap())
+}
+
+fn a_volume() -> Volume {
+    Volume { state: basalt_model::VolumeState::Online, ..faulted::a_volume() }
+}
+
+fn a_node() -> basalt_model::Node {
+    let mut node =
+        basalt_model::Node { liveness: Liveness::Live { since: Timestamp(0) }, ..faulted::a_node() };
+    node.observed.problems.clear();
+    for pool in node.observed.pools.values_mut() {
+        (pool.health, pool.problem) = (basalt_model::PoolHealth::Online, None);
+        pool.disks.clear();
+    }
+    node
 }
 
 fn node(name: &str, zone: Option<&str>, kernel: &str) -> Value {
@@ -42,14 +57,15 @@ fn control(problems: &[&str]) -> Summary {
         snapshots: 0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
-    let problems = problems.iter().map(|line| (*line).to_owned()).collect();
+    let parts = problems.iter().map(|line| line.splitn(3, ": ").collect::<Vec<_>>());
+    let operations = parts.map(|parts| basalt_problems::Finding::new(parts[0], parts[1], parts[2])).collect();
     Summary {
         status,
         members: Vec::new(),
         nodes: vec![a_node()],
         volumes: Vec::new(),
         snapshots: Vec::new(),
-        problems,
+        operations,
     }
 }
 
@@ -130,20 +146,20 @@ fn zones_must_outlast_the_loss_of_one() {
 fn lines_of_status_get_a_check_and_work_in_progress_is_no_finding() {
     let lines = [
         "node a, pool p: NearFull: 87% is used",
-        "node a, pool p, disk /dev/x: not online",
+        "node a, pool p, disk /dev/x: DiskFailed: not online",
         "node a: Draining: 2 left to move",
         "node a: DrainBlocked: v: no room",
         "volume v: Creating: waiting for node a",
         "volume v: ZoneShared: both in x",
-        "volume w: Faulted: DiskGone: gone",
-        "volume x: Faulted: DiskGone: gone",
+        "volume w: BlocksLost: gone",
+        "volume x: BlocksLost: gone",
     ];
     assert_finds(
         &Facts { control: Some(control(&lines)), ..Facts::default() },
         &[
             "zones warning volume v ZoneShared",
             "room warning node a, pool p NearFull",
-            "health error volume w,volume x Faulted",
+            "health error volume w,volume x BlocksLost",
             "health error node a, pool p, disk /dev/x",
             "work warning node a DrainBlocked",
         ],
@@ -168,13 +184,14 @@ fn a_lost_key_and_its_stuck_rotation_are_found() {
             is_missing: false,
             problem: problem.map(str::to_owned),
         };
-        let problems = crate::problems::of_key(&view);
-        Facts { control: Some(Summary { problems, ..control(&[]) }), ..Facts::default() }
+        let operations = basalt_problems::of_key(&view);
+        Facts { control: Some(Summary { operations, ..control(&[]) }), ..Facts::default() }
     };
     let lost = "health error volume data KeyUnavailable: gone; if the key is lost, copy the data out now";
     assert_finds(&facts(KeyStage::Rotating, None), &[]);
     assert_finds(&facts(KeyStage::Ready, Some("gone")), &[lost]);
-    assert_finds(&facts(KeyStage::Rotating, Some("gone")), &[lost, "work warning key "]);
+    assert_finds(&facts(KeyStage::Rotating, Some("gone")), &[lost]);
+    assert!(Report::of(&facts(KeyStage::Rotating, Some("gone"))).text(false).contains("affects: key "));
     assert_finds(&facts(KeyStage::Creating, Some("gone")), &["work warning key "]);
 }
 
@@ -192,14 +209,14 @@ fn secrets_beside_a_wildcard_keep_nobody_out() {
 
 #[test]
 fn other_versions_and_late_creations_are_found() {
-    let mut control = control(&["volume data: Creating: waiting for node a"]);
+    let mut control = control(&[]);
     control.nodes[0].observed.version = "0.0.1".to_owned();
     control.volumes.push(Volume { state: basalt_model::VolumeState::Creating, ..a_volume() });
     assert_finds(
         &Facts { control: Some(control), ..Facts::default() },
         &[
             "versions warning node node-1 it runs version 0.0.1",
-            "work warning volume data its creation is waiting for node a",
+            "work warning volume data Creating: waiting for node node-1",
         ],
     );
 }
@@ -242,7 +259,7 @@ fn other_nodes_must_have_room_for_the_replicas_of_one() {
 
 #[test]
 fn objects_are_stuck_once_they_are_old_enough() {
-    let condition = json!({ "type": "Synced", "status": "False", "reason": "NoRoom", "message": "m", "lastTransitionTime": "2030-01-01T00:00:00Z" });
+    let condition = json!({ "type": "Synced", "status": "False", "reason": "Applying", "message": "m", "lastTransitionTime": "2030-01-01T00:00:00Z" });
     let objects = json!([
         ["Volume", { "metadata": { "name": "a" }, "status": { "conditions": [condition] } }],
         ["Snapshot", { "metadata": { "name": "b", "deletionTimestamp": "2030-01-01T00:00:00Z" }, "status": {} }],
@@ -255,10 +272,7 @@ fn objects_are_stuck_once_they_are_old_enough() {
     assert_finds(&facts("2029-12-31T23:59:59Z"), &[]);
     assert_finds(
         &facts("2030-01-01T00:00:00Z"),
-        &[
-            "work warning snapshot b its deletion waits",
-            "work warning volume a its spec is not in effect: NoRoom: m",
-        ],
+        &["work warning volume a Applying: m", "work warning snapshot b Deleting: its deletion waits"],
     );
 }
 
@@ -313,8 +327,7 @@ fn lost_blocks_are_an_error_and_a_late_scrub_is_a_warning() {
 
     let facts = |integrity| {
         let volumes = vec![volume_with(integrity)];
-        let problems = crate::problems::of_data(&[], &volumes, &[]);
-        Facts { control: Some(Summary { problems, volumes, ..control(&[]) }), ..Facts::default() }
+        Facts { control: Some(Summary { volumes, ..control(&[]) }), ..Facts::default() }
     };
     let due = |at| Integrity { overdue_at: Some(Timestamp(at)), ..Integrity::default() };
     assert_finds(&facts(due(u64::MAX)), &[]);

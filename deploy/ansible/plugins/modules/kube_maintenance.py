@@ -156,7 +156,7 @@ class Maintenance:
         )
 
     def verdict(self) -> str | None:
-        """Returns the state of the node's cordon (`of_cordons` in console/cli/src/problems.rs)."""
+        """Returns the state of the node's cordon (`of_cordon` in controlplane/problems/src/operations.rs)."""
         prefix = f"drain of node {self.name}: "
         lines = self.kube.basalt("status")["problems"]
         return next((str(line[len(prefix) :]) for line in lines if line.startswith(prefix)), None)

@@ -40,13 +40,13 @@ fn life_of_a_key(
     let backup = lose(&name);
     the_loss_is_told_while_the_data_can_be_read(rig);
     restore(&name, &backup);
-    let all_is_well = || expect(rig.basalt("status"), 0, "no problems found");
+    let all_is_well = || expect(rig.basalt("status --output=json"), 0, "\"problems\": []");
     eventually("the key is back", LIMIT, all_is_well);
 
     let backup = lose(&name);
     expect(rig.basalt("keys rotate data"), 0, "being rotated");
     eventually("the rotation is stuck", LIMIT, || expect(rig.basalt("status"), 0, "it stays Rotating"));
-    expect(rig.basalt("doctor"), 3, "KeyStuck");
+    expect(rig.basalt("doctor"), 3, "affects: key ");
     restore(&name, &backup);
     eventually("the rotation ends", LIMIT, || assert_eq!(versions(&name), ["3"]));
     eventually("nothing is stuck", LIMIT, all_is_well);
@@ -81,7 +81,7 @@ fn the_loss_is_told_while_the_data_can_be_read(rig: &Rig) {
         assert!(event["type"] == "Warning" && text(&event["note"]).contains("copy the data out now"));
         expect(rig.basalt("status"), 0, "volume data: KeyUnavailable");
     });
-    expect(rig.basalt("doctor"), 3, "remedy: restore the key, or copy the data out now");
+    expect(rig.basalt("doctor"), 3, "remedy: Restore the key, or copy the data out now");
     expect(rig.basalt("verify data --size=1MiB --check-only"), 0, "");
 }
 

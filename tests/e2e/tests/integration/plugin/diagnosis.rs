@@ -68,6 +68,24 @@ pub(super) fn before_the_installation(rig: &Rig) {
         &findings(&rig.plugin("doctor --probe -n absent -o json"), 3),
         &["access error the probe: cannot create a probe pod"],
     );
+    a_machine_of_karpenter_expires(rig);
+}
+
+fn a_machine_of_karpenter_expires(rig: &Rig) {
+    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+    rig.apply(&[json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": "nodeclaims.karpenter.sh"},
+        "spec": {"group": "karpenter.sh", "scope": "Cluster", "names": {"kind": "NodeClaim", "plural": "nodeclaims"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]}})]);
+    rig.kubectl(&["label", "node/node-2", "karpenter.sh/nodepool=disks"], "");
+    rig.kubectl(&["wait", "--for=condition=Established", "crd/nodeclaims.karpenter.sh"], "");
+    rig.apply(&[json!({"apiVersion": "karpenter.sh/v1", "kind": "NodeClaim", "metadata": {"name": "a"},
+        "spec": {"expireAfter": "48h"}, "status": {"nodeName": "node-2"}})]);
+    assert_has(
+        &findings(&rig.plugin("doctor -o json"), 3),
+        &["lifetime error node node-2: Karpenter replaces the machine at the age of 48h"],
+    );
+    rig.kubectl(&["label", "node/node-2", "karpenter.sh/nodepool-"], "");
 }
 
 /// Runs `doctor --probe`, and the commands of its pods as their kubelets would.
@@ -237,11 +255,11 @@ pub(super) fn of_a_broken_cluster(rig: &mut Rig) {
                 "health error the control plane: member 1 does not answer",
                 "health error node node-2: its daemon is not connected",
                 "ports warning node node-2: its daemon runs, and is not connected",
-                "volume pvc-1 (claim shop/db): ",
             ],
         );
     });
-    assert_has(&rig.says("status"), &["(claim shop/db)"]);
+    assert_has(&String::from_utf8_lossy(&rig.plugin("doctor").stdout), &["volume pvc-1 (claim shop/db)"]);
+    assert_has(&rig.says("status"), &["affects volume pvc-1: ", "(claim shop/db)"]);
     let found = findings(&probed(rig, NAMESPACE), 3);
     assert_has(&found, &["cannot connect to port 7441 of 127.0.0.11"]);
     assert!(!found.contains("of 127.0.0.12") && !found.contains("port 4420"), "{found}");

@@ -1,0 +1,121 @@
+//! Volumes and Snapshots that only Kubernetes has: the control plane has refused them, has not been asked
+//! yet, or has lost their records.
+
+use anyhow::ensure;
+use basalt_client::Client;
+use basalt_problems::{Finding, Object, Observed, Records};
+use serde_json::{Value, json};
+
+use crate::backup::Standbys;
+use crate::claims::Claims;
+use crate::output::{Format, print_line, print_table, table};
+use crate::problems;
+use crate::settings::Settings;
+
+/// Objects of one kind without a record.
+#[derive(Default)]
+pub(crate) struct Pending {
+    objects: Vec<(Object, Vec<Finding>)>,
+    standbys: Standbys,
+}
+
+impl Pending {
+    /// Reads the objects of the kind `Volume` or `Snapshot` that `records` lacks, if Kubernetes is known.
+    pub(crate) async fn read(
+        client: &Client,
+        settings: &Settings,
+        kind: &str,
+        records: Records<'_>,
+    ) -> anyhow::Result<Self> {
+        Self::chosen(client, settings, kind, records, None).await
+    }
+
+    /// Prints the object of a name that has no record, and returns false if there is none. For programs, only
+    /// a standby is a success.
+    pub(crate) async fn show(
+        client: &Client,
+        settings: &Settings,
+        kind: &str,
+        name: &str,
+        format: Format,
+    ) -> anyhow::Result<bool> {
+        let found = Self::chosen(client, settings, kind, Records::default(), Some(name)).await?;
+        let Some((Object { noun, phase, size, .. }, findings)) = found.objects.first() else {
+            return found.standbys.show(format);
+        };
+        ensure!(format == Format::Table, "{noun} {name} exists only in Kubernetes: {}", why(findings));
+        let size = if size.is_empty() { String::new() } else { format!(", {size}") };
+        print_line(&format!("{name}: {phase}{size}, only in Kubernetes"));
+        problems::print(findings, &Claims::default());
+        Ok(true)
+    }
+
+    /// Adds the fields `pending` and `standbys` to a command's output, if there are any.
+    pub(crate) fn add_to(&self, mut output: Value) -> Value {
+        let documents = self.objects.iter().map(|(object, findings)| {
+            let findings: Value = findings.iter().map(problems::document).collect();
+            json!({ "name": object.name, "phase": object.phase, "findings": findings })
+        });
+        if !self.objects.is_empty() {
+            output["pending"] = documents.collect();
+        }
+        self.standbys.add_to(output)
+    }
+
+    /// Returns the text for a list without records.
+    pub(crate) fn none(&self, plural: &str) -> String {
+        format!("{} no {plural}", if self.objects.is_empty() { "there are" } else { "the control plane has" })
+    }
+
+    /// Prints the tables below another one, if they have rows.
+    pub(crate) fn print_below(&self) {
+        if !self.objects.is_empty() {
+            let mut shown = table(["pending", "size", "why"]);
+            for (object, findings) in &self.objects {
+                shown.add_row([&*object.name, &*object.size, why(findings)]);
+            }
+            print_line("");
+            print_table(&shown, "");
+        }
+        self.standbys.print_below();
+    }
+
+    async fn chosen(
+        client: &Client,
+        settings: &Settings,
+        kind: &str,
+        records: Records<'_>,
+        name: Option<&str>,
+    ) -> anyhow::Result<Self> {
+        let (noun, title) = (kind.to_lowercase(), format!("{kind} objects"));
+        let read = settings.read_optional(&title, async |kubernetes| {
+            let (mut all, mut standbys) = (Vec::new(), Standbys::default());
+            let mut add = |object| {
+                let object = json!(object);
+                if name.is_none_or(|name| object["metadata"]["name"] == name) {
+                    all.push(Object::of(kind, &object));
+                    standbys.note(&object);
+                }
+            };
+            problems::visit(kubernetes, (kind, &format!("{noun}s")), &mut add).await?;
+            Ok((all, standbys))
+        });
+        let (all, standbys) = read.await;
+        let pending = Object::pending(all.iter(), &noun, &records);
+        if pending.is_empty() {
+            return Ok(Self { objects: Vec::new(), standbys });
+        }
+        let (cluster, nodes) = (client.cluster_status().await?.cluster, client.nodes().all().await?.items);
+        let records = Some(Records { cluster, nodes: &nodes, ..Records::default() });
+        let explain = |object: &Object| {
+            let mut findings = Observed { records, objects: vec![object], ..Observed::now() }.unfolded();
+            findings.retain(|finding| finding.concerns(&object.noun, &object.name));
+            (object.clone(), findings)
+        };
+        Ok(Self { objects: pending.into_iter().map(explain).collect(), standbys })
+    }
+}
+
+fn why(findings: &[Finding]) -> &str {
+    findings.first().map_or("the control plane has no record of it", |finding| &finding.message)
+}

@@ -1,0 +1,166 @@
+//! Findings of the control plane's volumes and snapshots.
+
+use std::collections::HashSet;
+
+use basalt_model::{Integrity, Placement, Replication, Snapshot, Volume, VolumeHealth, VolumeState};
+use jiff::Timestamp;
+
+use crate::finding::id;
+use crate::{Finding, Records, Severity, Source, nodes, phase};
+
+/// Reasons that need a remedy of their own, even if a node or pool of the volume is away too.
+const OWN: [&str; 5] = ["Expended", "InSyncReplicasLost", "Locked", "Purged", "SetUnverified"];
+
+/// Parts that a volume and a snapshot share.
+struct Data<'a> {
+    records: &'a Records<'a>,
+    subject: String,
+    state: &'a VolumeState,
+    placement: &'a Placement,
+    set: Option<&'a Replication>,
+    created_at: basalt_model::Timestamp,
+}
+
+pub(crate) fn findings(records: &Records<'_>) -> Vec<Finding> {
+    let mut all = Vec::new();
+    for volume @ Volume { name, state, placement, replication, .. } in records.volumes {
+        let (subject, set) = (format!("volume {name}"), replication.as_ref());
+        let data = Data { records, subject, state, placement, set, created_at: volume.created_at };
+        all.extend(data.of_volume(volume));
+        all.extend(data.damage(volume.integrity.as_ref()));
+    }
+    let volumes: HashSet<_> = records.volumes.iter().map(|volume| volume.id).collect();
+    for snapshot @ Snapshot { name, state, placement, replication, .. } in records.snapshots {
+        let (subject, set) = (format!("snapshot {name}"), replication.as_ref());
+        let data = Data { records, subject, state, placement, set, created_at: snapshot.created_at };
+        all.extend(data.of_snapshot(snapshot));
+        // The damage of a volume covers its snapshots.
+        if !snapshot.is_going() && !volumes.contains(&snapshot.source) {
+            all.extend(data.damage(snapshot.integrity.as_ref()));
+        }
+    }
+    all
+}
+
+pub(crate) fn overdue_scrubs(records: &Records<'_>, now: Timestamp) -> Vec<Finding> {
+    let now = basalt_model::Timestamp(u64::try_from(now.as_millisecond()).unwrap_or(0));
+    let late = records.volumes.iter().filter(|it| it.integrity.as_ref().is_some_and(|it| it.is_overdue(now)));
+    let message = "no scrub has ended for two intervals";
+    late.map(|it| Finding::worded(&format!("volume {}", it.name), "ScrubOverdue", message).of(Source::Other))
+        .collect()
+}
+
+impl Data<'_> {
+    fn of_volume(&self, volume: &Volume) -> Vec<Finding> {
+        let unapplied = volume.shortfall().map(|problem| {
+            let pools =
+                volume.placements().filter(|at| self.hindrance(at).is_none() || *at == self.placement);
+            Finding::reported(&self.subject, problem)
+                .because(pools.filter_map(|at| self.cause(at, &problem.reason)))
+        });
+        match self.state {
+            VolumeState::Degraded { .. } => self.of_state().into_iter().chain(unapplied).collect(),
+            VolumeState::Released => Vec::from_iter(self.misplaced()),
+            VolumeState::Online => {
+                let cut = self.set.and_then(|set| set.cut_link.as_ref());
+                let cut = cut.map(|problem| Finding::reported(&self.subject, problem));
+                let all: Vec<_> = [unapplied, cut, self.misplaced()].into_iter().flatten().collect();
+                if all.is_empty() { Vec::from_iter(self.change(volume)) } else { all }
+            }
+            _ => Vec::from_iter(self.of_state()),
+        }
+    }
+
+    fn of_snapshot(&self, snapshot: &Snapshot) -> Option<Finding> {
+        // A standby fills imports all the time, and its Volume reports on them.
+        if snapshot.import.is_some() && *self.state == VolumeState::Creating {
+            return None;
+        }
+        let copying = || {
+            let finding = Finding::worded(&self.subject, "Copying", &snapshot.copy_progress()?);
+            Some(finding.stuck_if(self.set?.obstacle().is_some()).because(self.causes("")))
+        };
+        self.of_state().or_else(copying).or_else(|| self.misplaced())
+    }
+
+    fn of_state(&self) -> Option<Finding> {
+        let phase = phase(self.state);
+        match self.state {
+            VolumeState::Online | VolumeState::Released => None,
+            VolumeState::Creating | VolumeState::Deleting => {
+                let why = self.hindrance(self.placement).map(|why| format!(": {why}")).unwrap_or_default();
+                let details = format!("waiting for node {}{why}", self.placement.node);
+                let created_at = Timestamp::from_millisecond(self.created_at.0.cast_signed()).ok();
+                let finding = Finding::new(&self.subject, phase, &details).stuck_if(!why.is_empty());
+                let since = created_at.filter(|_| *self.state == VolumeState::Creating);
+                Some(finding.begun_at(since).because(self.causes(phase)))
+            }
+            VolumeState::Degraded { reason, message }
+            | VolumeState::Unavailable { reason, message }
+            | VolumeState::Faulted { reason, message } => {
+                let mut finding =
+                    Finding::worded(&self.subject, reason, &format!("{phase}: {reason}: {message}"));
+                if !self.state.is_served() && reason != "Expended" {
+                    finding.severity = Severity::Critical;
+                }
+                Some(if OWN.contains(&reason.as_str()) {
+                    finding
+                } else {
+                    finding.because(self.causes(reason))
+                })
+            }
+        }
+    }
+
+    /// Describes a change of a served volume that is not in effect yet.
+    fn change(&self, volume: &Volume) -> Option<Finding> {
+        let (seen, subject) = (volume.observed.as_ref()?, &self.subject);
+        let socket = volume.sockets.iter().find_map(|(node, socket)| Some((node, socket.problem.as_ref()?)));
+        if let Some((node, problem)) = socket {
+            let message = format!("socket on node {node}: {}: {}", problem.reason, problem.message);
+            let cause = id(&format!("node {node}"), &problem.reason);
+            Some(Finding::worded(subject, &problem.reason, &message).because([cause]))
+        } else if let Some(attachment) = volume.attachments.detaching.first() {
+            Some(Finding::new(subject, "Detaching", &format!("node {} still has access", attachment.node)))
+        } else if let Some(attachment) = volume.attachments.attaching.first() {
+            Some(Finding::new(subject, "Attaching", &format!("node {} has no access yet", attachment.node)))
+        } else {
+            let is_behind = seen.size < volume.size || seen.generation < volume.generation;
+            is_behind.then(|| Finding::new(subject, "Applying", "its last change is not in effect yet"))
+        }
+    }
+
+    /// Describes blocks that are bad, lost or in conflict.
+    fn damage(&self, integrity: Option<&Integrity>) -> Option<Finding> {
+        Some(Finding::reported(&self.subject, &integrity?.problem()?))
+    }
+
+    /// Describes replicas that are not where they should be.
+    fn misplaced(&self) -> Option<Finding> {
+        let finding = match &self.set?.misplaced {
+            Some(problem) => Finding::reported(&self.subject, problem),
+            None => Finding::worded(&self.subject, "ReplicaUnavailable", &self.set?.obstacle()?),
+        };
+        Some(finding.because(self.causes("")))
+    }
+
+    /// Returns the possible causes of the replicas that do not serve. `reason` is that of a single one.
+    fn causes(&self, reason: &str) -> Vec<String> {
+        let Some(set) = self.set else { return Vec::from_iter(self.cause(self.placement, reason)) };
+        let causes = set.replicas.iter().filter_map(|replica| match &replica.health {
+            VolumeHealth::Unavailable { reason, .. } | VolumeHealth::Faulted { reason, .. } => {
+                self.cause(&replica.placement, reason)
+            }
+            VolumeHealth::Creating | VolumeHealth::Online => None,
+        });
+        causes.collect()
+    }
+
+    fn cause(&self, at: &Placement, reason: &str) -> Option<String> {
+        Some(nodes::cause(self.records.node(&at.node)?, &at.pool, reason))
+    }
+
+    fn hindrance(&self, at: &Placement) -> Option<String> {
+        self.records.node(&at.node)?.hindrance(&at.pool)
+    }
+}

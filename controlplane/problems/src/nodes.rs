@@ -1,0 +1,130 @@
+//! Findings of nodes, pools, disks and drains.
+
+use basalt_model::{
+    CacheState, DiskHealth, Liveness, Node, Placement, PoolName, PoolObserved, Problem, space,
+};
+
+use crate::finding::id;
+use crate::{Finding, Records, manual};
+
+const LOST: &str = "its disks were declared lost";
+
+/// Returns the phase of a node as its custom resource names it.
+pub fn node_phase(node: &Node) -> &'static str {
+    let harmless = node.observed.problems.iter().filter(|problem| problem.is_about_rdma()).count();
+    match node.liveness {
+        Liveness::Never => "Pending",
+        Liveness::Live { .. } if faults(node).len() == harmless => "Online",
+        Liveness::Live { .. } => "Degraded",
+        Liveness::Lost { .. } => "Offline",
+    }
+}
+
+pub(crate) fn findings(node: &Node, records: &Records<'_>) -> Vec<Finding> {
+    let (subject, Records { volumes, snapshots, .. }) = (format!("node {}", node.name), records);
+    let mut all = Vec::from_iter(absence(node));
+    if let Some(silence) = all.first_mut().filter(|it| it.reason == "NodeNotConnected")
+        && !records.only_copies(|at| at.node == node.name).is_empty()
+    {
+        silence.advice = manual::ONLY_COPY;
+    }
+    all.extend(faults(node));
+    for (name, pool) in pools(node) {
+        all.extend(fullness(node, name, pool, records));
+        // A lost cache is the problem of its pool.
+        all.extend(pool.cache.iter().filter(|cache| cache.state == CacheState::Offline).map(|cache| {
+            let why = cache.problem.as_ref().map_or("the pool serves without its cache", |it| &it.message);
+            Finding::new(&pool_subject(node, name), "CacheOffline", why)
+        }));
+    }
+    if !node.drains.is_empty() {
+        let left = node.undrained(volumes, snapshots).0.len();
+        all.extend((left > 0).then(|| Finding::new(&subject, "Draining", &format!("{left} left to move"))));
+        all.extend(
+            node.drain_obstacles(volumes, snapshots).iter().map(|why| {
+                Finding::new(&subject, "DrainBlocked", why).because(absence(node).map(|it| it.id()))
+            }),
+        );
+    }
+    all.extend(node.disk_notices(volumes, snapshots).iter().map(|it| Finding::reported(&subject, it)));
+    all
+}
+
+/// Returns the id of the finding that would explain why a replica in this pool has this reason.
+pub(crate) fn cause(node: &Node, pool: &PoolName, reason: &str) -> String {
+    let problem = node.observed.pools.get(pool).and_then(|pool| pool.problem.as_ref());
+    let reason = match problem {
+        _ if node.abandoned_pools.contains(pool) => "PoolAbandoned",
+        Some(problem) if node.hindrance(pool).is_some() => problem.reason.as_str(),
+        _ if reason == "OutOfSpace" => "Full",
+        _ => reason,
+    };
+    absence(node).map_or_else(|| id(&pool_subject(node, pool), reason), |absence| absence.id())
+}
+
+pub(crate) fn absence(node: &Node) -> Option<Finding> {
+    let (reason, message) = match node.liveness {
+        Liveness::Live { .. } => return None,
+        Liveness::Never => ("NeverConnected", "its daemon has never connected"),
+        _ if node.abandoned => ("Abandoned", LOST),
+        Liveness::Lost { .. } => ("NodeNotConnected", "its daemon is not connected"),
+    };
+    Some(Finding::worded(&format!("node {}", node.name), reason, message))
+}
+
+/// Returns the findings that make a live node degraded, and those of RDMA.
+fn faults(node: &Node) -> Vec<Finding> {
+    let subject = format!("node {}", node.name);
+    let mut all: Vec<_> = node.observed.problems.iter().map(|it| Finding::reported(&subject, it)).collect();
+    let lost = node.abandoned_pools.iter();
+    all.extend(lost.map(|pool| Finding::worded(&pool_subject(node, pool), "PoolAbandoned", LOST)));
+    for (name, pool) in pools(node) {
+        let subject = pool_subject(node, name);
+        all.extend(pool.problem.iter().map(|problem| Finding::reported(&subject, problem)));
+        for (path, disk) in pool.disks.iter().filter(|(_, disk)| disk.health != DiskHealth::Online) {
+            let why = disk.problem.as_ref().map_or("not online", |problem| &problem.message);
+            // The pool's problem may include that of its disk.
+            if all.iter().any(|it| it.message.ends_with(why) || it.message.contains(&format!("{why}; "))) {
+                continue;
+            }
+            let subject = format!("{subject}, disk {path}");
+            all.push(match &disk.problem {
+                // The daemon begins many messages with the path.
+                Some(Problem { reason, .. }) => {
+                    Finding::new(&subject, reason, why.strip_prefix(&format!("{path}: ")).unwrap_or(why))
+                }
+                None => Finding::worded(&subject, "DiskFailed", why),
+            });
+        }
+    }
+    all
+}
+
+/// Returns the reported pools. The last report of an absent daemon is out of date.
+fn pools(node: &Node) -> impl Iterator<Item = (&PoolName, &PoolObserved)> {
+    node.observed.pools.iter().filter(|_| node.liveness.is_live())
+}
+
+/// Returns the finding of a pool that is running out of space. A pool with only thick volumes and no
+/// snapshots may be full without harm.
+fn fullness(node: &Node, name: &PoolName, pool: &PoolObserved, records: &Records<'_>) -> Option<Finding> {
+    let here = |at: &Placement| at.node == node.name && at.pool == *name;
+    let needs_space = || {
+        records.volumes.iter().any(|volume| volume.spec.thin && volume.placements().any(here))
+            || records.snapshots.iter().any(|snapshot| snapshot.placements().any(here))
+    };
+    let is_full = space::is_full(pool);
+    ((is_full || space::is_near_full(pool.used, pool.capacity)) && needs_space()).then(|| {
+        let details = format!(
+            "{}% is used, and first writes are refused at {}%: trim file systems, delete snapshots or \
+             volumes, or grow the pool",
+            u128::from(pool.used.0) * 100 / u128::from(pool.capacity.0.max(1)),
+            space::FULL
+        );
+        Finding::new(&pool_subject(node, name), if is_full { "Full" } else { "NearFull" }, &details)
+    })
+}
+
+fn pool_subject(node: &Node, pool: &PoolName) -> String {
+    format!("node {}, pool {pool}", node.name)
+}

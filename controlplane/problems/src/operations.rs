@@ -1,0 +1,75 @@
+//! Members, cordons, the rebalance and keys: state of the control plane that its watch does not carry.
+
+use std::time::Duration;
+
+use basalt_client::{Client, ClientError, MemberInfo};
+use basalt_model::{Cordon, FeatureLevel, KeyStage, KeyView, NodeName, RebalanceView};
+
+use crate::Finding;
+use crate::finding::id;
+
+/// Lists the members. Each quorum check of the leader marks all others as inactive until their next heartbeat
+/// (raft, `ProgressTracker::quorum_recently_active`), so a member counts as silent only in several samples.
+pub async fn read_members(client: &Client) -> Result<Vec<MemberInfo>, ClientError> {
+    let mut members = client.list_members().await?.members;
+    for _ in 0..3 {
+        if members.iter().all(|member| member.active != Some(false)) {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(150)).await;
+        for again in client.list_members().await?.members.iter().filter(|again| again.active == Some(true)) {
+            members.iter_mut().filter(|it| it.id == again.id).for_each(|member| member.active = Some(true));
+        }
+    }
+    Ok(members)
+}
+
+/// Returns the findings of cordons, the rebalance and keys. `progress` is as for [`of_rebalance`].
+pub async fn read_operations(
+    client: &Client,
+    level: FeatureLevel,
+    progress: fn(&RebalanceView) -> String,
+) -> Result<Vec<Finding>, ClientError> {
+    let mut all = Vec::new();
+    if level >= FeatureLevel::MAINTENANCE {
+        all.extend(client.cordons().await?.iter().map(of_cordon));
+        all.extend(client.balance().await?.rebalance.and_then(|it| of_rebalance(&it, &progress(&it))));
+    }
+    if level >= FeatureLevel::SECURITY {
+        all.extend(client.keys().all().await?.items.iter().flat_map(of_key));
+    }
+    Ok(all)
+}
+
+/// Returns the finding of a node that is cordoned, or has not caught up since.
+pub fn of_cordon((node, cordon): (&NodeName, &Cordon)) -> Finding {
+    let finding = Finding::reported(&format!("drain of node {node}"), &cordon.summary());
+    let is_awaited = finding.reason == "NodeReturning";
+    finding.because(is_awaited.then(|| id(&format!("node {node}"), "NodeNotConnected")))
+}
+
+/// Returns the finding of a rebalance that runs. `progress` is its line, which a metric does not need.
+pub fn of_rebalance(rebalance: &RebalanceView, progress: &str) -> Option<Finding> {
+    let is_held = rebalance.moves.iter().any(|view| view.obstacle.is_some());
+    let finding = Finding::worded("rebalance", "Rebalancing", progress.trim_start_matches("rebalance: "));
+    (!rebalance.has_ended()).then(|| finding.stuck_if(is_held))
+}
+
+/// Returns a finding for each volume and snapshot whose key is at risk, and one for work on it that fails.
+/// The first stands for the others.
+pub fn of_key(view: &KeyView) -> Vec<Finding> {
+    const REMEDY: &str = "if the key is lost, copy the data out now, before a restart locks it";
+    let (Some(problem), stage) = (&view.problem, view.key.stage) else { return Vec::new() };
+    let at_risk = view.family.iter().filter(|_| !matches!(stage, KeyStage::Creating | KeyStage::Destroying));
+    let mut all: Vec<Finding> = Vec::new();
+    for user in at_risk {
+        let finding = Finding::new(&user.to_string(), "KeyUnavailable", &format!("{problem}; {REMEDY}"));
+        all.push(finding.because(all.first().map(Finding::id)));
+    }
+    if stage != KeyStage::Ready {
+        let finding =
+            Finding::new(&format!("key {}", view.id), "KeyStuck", &format!("it stays {stage} ({problem})"));
+        all.push(finding.because(all.first().map(Finding::id)));
+    }
+    all
+}

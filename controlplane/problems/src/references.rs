@@ -1,0 +1,114 @@
+//! References between objects: names that lead nowhere, and failures that one object passes to another.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use basalt_model::Node;
+
+use crate::conditions::{CONTROL_PLANE, UNREACHABLE};
+use crate::finding::id;
+use crate::{Finding, Object, Observed, Source, nodes, some_of};
+
+const NO_TARGET: &str = "TargetNotFound";
+
+/// Objects and records that others name.
+pub(crate) struct References<'a> {
+    /// `None` if they are not known.
+    targets: Option<BTreeMap<&'a str, &'a Object>>,
+    nodes: &'a [Node],
+}
+
+impl<'a> References<'a> {
+    pub(crate) fn new(observed: &Observed<'a>) -> Self {
+        let targets = observed.objects.iter().copied().filter(|it| it.noun == "backuptarget");
+        Self {
+            targets: observed.has_targets.then(|| targets.map(|it| (&*it.name, it)).collect()),
+            nodes: observed.records.unwrap_or_default().nodes,
+        }
+    }
+
+    /// Finds a schedule whose runs will fail. Its conditions say so only after the first one.
+    pub(crate) fn wrong_target(&self, object: &Object) -> Option<Finding> {
+        let name = Some(&*object.target).filter(|name| object.noun == "schedule" && !name.is_empty())?;
+        let Some(target) = self.targets.as_ref()?.get(name) else {
+            return Some(object.finding(NO_TARGET, &format!("there is no BackupTarget {name}")));
+        };
+        if target.is_read_only {
+            return Some(object.finding("TargetReadOnly", &format!("BackupTarget {name} is read-only")));
+        }
+        let finding =
+            object.finding(&target.unmet.first()?.reason, &format!("BackupTarget {name} is not ready"));
+        Some(finding)
+    }
+
+    /// Finds a volume that lacks a pool because of its topology, which more room would not change.
+    pub(crate) fn wrong_topology(&self, object: &Object, reason: &str) -> Option<Finding> {
+        if !matches!(reason, "NoRoom" | "WaitingForPool") || self.nodes.is_empty() {
+            return None;
+        }
+        let [node, pool] = ["node", "pool"].map(|field| object.topology[field].as_str());
+        let chosen = self.nodes.iter().filter(|it| node.is_none_or(|name| it.name.as_str() == name));
+        if let Some(name) = node.filter(|_| chosen.clone().next().is_none()) {
+            let known = some_of(self.nodes.iter().map(|it| &it.name));
+            return Some(
+                object.finding("NoSuchNode", &format!("spec.topology.node is {name}; the nodes are {known}")),
+            );
+        }
+        let pools: BTreeSet<_> = chosen.flat_map(|it| it.spec.pools.keys()).map(|it| it.as_str()).collect();
+        let details = match pool {
+            _ if pools.is_empty() => return None,
+            Some(name) if !pools.contains(name) => {
+                format!("spec.topology.pool is {name}; the pools are {}", some_of(pools))
+            }
+            // These are the words of `NoFit` for labels that no pool has.
+            _ => object.unmet.iter().find(|it| it.message.contains("no pool matches"))?.message.clone(),
+        };
+        Some(object.finding("NoSuchPool", &details))
+    }
+
+    /// Returns the ids of the findings of other objects that would explain this one.
+    pub(crate) fn causes(&self, object: &Object, finding: &Finding) -> Vec<String> {
+        let (reason, target) = (&*finding.reason, format!("backuptarget {}", object.target));
+        let mut causes = Vec::from_iter((!object.target.is_empty()).then(|| id(&target, reason)));
+        if reason == "RunFailed" {
+            causes.extend(self.wrong_target(object).map(|wrong| id(&target, &wrong.reason)));
+        }
+        // The StorageCluster names the machines of its pods only in its messages.
+        let names = |node: &&Node| match &*object.noun {
+            "cluster" => {
+                finding.message.split([' ', ',', ':', ';', '/']).any(|word| word == node.name.as_str())
+            }
+            _ => {
+                matches!(reason, "NoRoom" | "WaitingForPool") && object.topology["node"] == node.name.as_str()
+            }
+        };
+        let absent = self.nodes.iter().filter(|node| !node.liveness.is_live()).filter(names);
+        causes.extend(absent.filter_map(nodes::absence).map(|absence| absence.id()));
+        causes
+    }
+}
+
+/// Adds the causes that no object reports of itself: a target that does not exist, a control plane that the
+/// operator does not reach, and the machine of a silent member.
+pub(crate) fn add_missing_causes(observed: &Observed<'_>, all: &mut Vec<Finding>) {
+    let wanted: BTreeSet<_> = all.iter().flat_map(|finding| finding.causes.iter().cloned()).collect();
+    if observed.outage.is_none() && wanted.contains(&id(CONTROL_PLANE, UNREACHABLE)) {
+        all.push(
+            Finding::new(CONTROL_PLANE, UNREACHABLE, "the operator does not reach it").of(Source::Other),
+        );
+    }
+    if let Some(targets) = References::new(observed).targets {
+        let named: BTreeSet<_> = observed.objects.iter().map(|it| &*it.target).collect();
+        let details = format!("it does not exist; existing targets: {}", some_of(targets.keys()));
+        let missing = named.into_iter().filter(|name| !targets.contains_key(name));
+        let missing = missing.map(|name| Finding::new(&format!("backuptarget {name}"), NO_TARGET, &details));
+        all.extend(missing.filter(|it| wanted.contains(&it.id())).map(|it| it.of(Source::Other)));
+    }
+    let clusters = observed.objects.iter().filter(|it| it.noun == "cluster");
+    for member in clusters.filter_map(|it| it.members.as_array()).flatten() {
+        let (subject, node) =
+            (format!("member {}", member["id"]), member["node"].as_str().unwrap_or_default());
+        if let Some(silent) = all.iter_mut().find(|it| it.subject == subject) {
+            silent.causes.insert(id(&format!("node {node}"), "NodeNotConnected"));
+        }
+    }
+}

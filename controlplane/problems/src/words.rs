@@ -1,0 +1,58 @@
+//! Words that all views share.
+
+use basalt_model::{Integrity, IntegrityState, RunningTime, VolumeState};
+use jiff::Timestamp;
+
+/// Names that a sentence lists; it counts the others.
+const NAMES_MAX: usize = 5;
+
+/// Returns the phase of a volume as its custom resource names it.
+pub fn phase(state: &VolumeState) -> &'static str {
+    match state {
+        VolumeState::Creating => "Creating",
+        VolumeState::Online => "Online",
+        VolumeState::Degraded { .. } => "Degraded",
+        VolumeState::Unavailable { .. } => "Unavailable",
+        VolumeState::Faulted { .. } => "Faulted",
+        VolumeState::Released => "Released",
+        VolumeState::Deleting => "Deleting",
+    }
+}
+
+/// Returns the state of checksums for people. `Verified` only means that each block has a trusted checksum,
+/// and not that a scrub has read it.
+pub fn checksum_state(integrity: &Integrity) -> &'static str {
+    if integrity.state == IntegrityState::Verified { "Complete" } else { integrity.state.as_str() }
+}
+
+/// Replaces the links in Markdown by their texts.
+pub fn plain(markdown: &str) -> String {
+    let mut plain = markdown.to_owned();
+    while let Some((before, rest)) = plain.split_once("](") {
+        let (start, text) = before.rsplit_once('[').unwrap_or((before, ""));
+        plain = format!("{start}{text}{}", rest.split_once(')').map_or("", |(_, after)| after));
+    }
+    plain
+}
+
+/// Replaces control characters, so that the text of another user cannot drive a terminal.
+pub fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+/// Formats a time as "in 5m" or "5m ago".
+pub fn relative(at: Timestamp, now: Timestamp) -> String {
+    let distance = RunningTime(at.as_millisecond().abs_diff(now.as_millisecond()).max(1)).in_words();
+    if at > now { format!("in {distance}") } else { format!("{distance} ago") }
+}
+
+/// Lists the first few names, and counts the others.
+pub fn some_of(names: impl IntoIterator<Item = impl ToString>) -> String {
+    let mut names = names.into_iter().fuse();
+    let first: Vec<_> = names.by_ref().take(NAMES_MAX).map(|name| name.to_string()).collect();
+    match names.count() {
+        _ if first.is_empty() => "none".to_owned(),
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
+    }
+}

@@ -1,0 +1,104 @@
+//! The loop that counts the problems of `kubectl basalt status`, for the alert.
+
+use std::time::Duration;
+
+use basalt_client::ClientError;
+use basalt_crds::{GROUP, Snapshot, StorageNode, VERSION, Volume};
+use basalt_problems::{Counts, KINDS, Object, Observed, Records, read_members, read_operations};
+use kube::Api;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
+use kube_runtime::reflector::Store as Cache;
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::backups::Listed;
+use crate::meters;
+use crate::operator::Operator;
+use crate::schedules::RequestError;
+use crate::watch_cache::WatchCache;
+
+/// Shortest and longest pause between two counts.
+const PAUSE_MIN: Duration = Duration::from_secs(15);
+const PAUSE_MAX: Duration = Duration::from_secs(120);
+/// Ratio of the pause to the time that a count took, so that a large cluster is counted less often.
+const PAUSE_FACTOR: u32 = 30;
+/// Deadline of a list. After it the last count stays.
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// Sources of the count. Kinds without a cache are listed each time.
+pub(crate) struct Problems<'a> {
+    pub(crate) operator: &'a Operator,
+    pub(crate) records: &'a WatchCache,
+    pub(crate) caches: (&'a Cache<StorageNode>, &'a Cache<Volume>, &'a Cache<Snapshot>, &'a Listed),
+}
+
+impl Problems<'_> {
+    /// Runs until the future is dropped.
+    pub(crate) async fn run(self) {
+        loop {
+            let began = Instant::now();
+            match self.count().await {
+                Ok(counts) => meters::problems(counts),
+                Err(error) => tracing::warn!(%error, "cannot count the problems; will try again"),
+            }
+            sleep((began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        }
+    }
+
+    async fn count(&self) -> Result<Counts, RequestError> {
+        let (mut objects, mut has_targets) = (Vec::new(), false);
+        let (nodes, volumes, snapshots, backups) = self.caches;
+        for (kind, plural) in KINDS {
+            objects.extend(match kind {
+                "StorageNode" => extract(kind, &nodes.state()).await,
+                "Volume" => extract(kind, &volumes.state()).await,
+                "Snapshot" => extract(kind, &snapshots.state()).await,
+                "Backup" => extract(kind, &backups.get().map(Cache::state).unwrap_or_default()).await,
+                _ => {
+                    let listed = self.list(kind, plural).await?;
+                    has_targets |= kind == "BackupTarget" && listed.is_some();
+                    listed.unwrap_or_default()
+                }
+            });
+        }
+        let client = &self.operator.control;
+        let asked = async {
+            let status = client.cluster_status().await?;
+            let operations = read_operations(client, status.level, |_| String::new()).await?;
+            Ok::<_, ClientError>((status.cluster, read_members(client).await?, operations))
+        };
+        let asked = asked.await.map_err(|error| error.to_string());
+        let copied = self.records.read(|all| {
+            let (nodes, volumes) = (all.nodes.values().cloned(), all.volumes.values().cloned());
+            (Vec::from_iter(nodes), Vec::from_iter(volumes), Vec::from_iter(all.snapshots.values().cloned()))
+        });
+        let records =
+            asked.as_ref().ok().zip(copied.as_ref()).map(|((cluster, members, operations), copied)| {
+                let (nodes, volumes, snapshots) = copied;
+                Records { cluster: *cluster, members, nodes, volumes, snapshots, operations }
+            });
+        let (outage, objects) = (asked.as_ref().err().map(String::as_str), objects.iter().collect());
+        Ok(Counts::of(&Observed { records, outage, objects, has_targets, ..Observed::now() }.findings()))
+    }
+
+    /// Returns `None` for a kind whose definition or permission this installation lacks.
+    async fn list(&self, kind: &str, plural: &str) -> Result<Option<Vec<Object>>, RequestError> {
+        let resource =
+            ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(GROUP, VERSION, kind), plural);
+        let api = Api::<DynamicObject>::all_with(self.operator.kube.clone(), &resource);
+        match timeout(DEADLINE, api.list(&ListParams::default())).await? {
+            Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => Ok(None),
+            listed => Ok(Some(listed?.iter().map(|object| Object::of(kind, &json!(object))).collect())),
+        }
+    }
+}
+
+/// Yields now and then, because the renewal of the lease shares this task.
+async fn extract<K: serde::Serialize>(kind: &str, all: &[std::sync::Arc<K>]) -> Vec<Object> {
+    let mut objects = Vec::new();
+    for chunk in all.chunks(64) {
+        objects.extend(chunk.iter().map(|object| Object::of(kind, &json!(**object))));
+        tokio::task::yield_now().await;
+    }
+    objects
+}
