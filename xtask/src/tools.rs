@@ -21,6 +21,9 @@ const CONDA: CondaEnvironment =
 const PACKAGES: &[Requirement] = &[
     Requirement { program: "shellcheck", package: "shellcheck" },
     Requirement { program: "ip", package: "iproute2" },
+    Requirement { program: "nft", package: "nftables" },
+    Requirement { program: "setfacl", package: "acl" },
+    Requirement { program: "setfattr", package: "attr" },
     Requirement { program: "promtool", package: "prometheus" },
 ];
 
