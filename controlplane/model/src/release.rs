@@ -255,10 +255,7 @@ impl<'a> Survey<'a> {
         }
         let (kind, name) = first?;
         Some(match stuck {
-            Some(why) => Problem::new(
-                "EvictionBlocked",
-                format!("{why}; repair that, add a node, or set drainPolicy to Standard"),
-            ),
+            Some(why) => Problem::new("EvictionBlocked", format!("{why}; repair that, or add a node")),
             None => Problem::new(
                 "Evicting",
                 format!("{kind} {name}{} must move to other nodes first: wait", and_more(count - 1)),

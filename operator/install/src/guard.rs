@@ -16,7 +16,15 @@ pub const OPERATOR_BUDGET: &str = "basalt-operator";
 /// Prefix of the StorageCluster's annotations that the chart's `drain-policy.yaml` shows as warnings. The
 /// name of a guard follows.
 pub const NOTICE_PREFIX: &str = "drain.basalt.storage/";
+/// Prefix of the StorageCluster's annotations by which that file refuses the eviction of a guard that has no
+/// budget. The name of the guard follows.
+pub const HOLD_PREFIX: &str = "hold.basalt.storage/";
 
+/// Annotation without which the cluster autoscaler keeps the node of a pod that has an unknown controller or
+/// an `emptyDir` (its `simulator/drainability/rules`).
+pub(crate) const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
+/// Annotation that keeps it from evicting a DaemonSet's pod as a drain begins (its `utils/daemonset`).
+pub(crate) const DAEMON_EVICTION: &str = "cluster-autoscaler.kubernetes.io/enable-ds-eviction";
 /// Annotations with which the cluster autoscaler and Karpenter leave a node alone.
 const MARKS: [&str; 2] =
     ["cluster-autoscaler.kubernetes.io/scale-down-disabled", "karpenter.sh/do-not-disrupt"];
@@ -36,10 +44,28 @@ pub fn name(node: &str) -> String {
 /// Returns true if a node is cordoned, or an autoscaler drains it.
 #[must_use]
 pub fn is_cordoned(node: &Node) -> bool {
-    node.spec.as_ref().is_some_and(|spec| {
-        spec.unschedulable == Some(true)
-            || spec.taints.iter().flatten().any(|taint| DRAIN_TAINTS.contains(&taint.key.as_str()))
-    })
+    node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true)) || is_being_removed(node)
+}
+
+/// Returns true if an autoscaler drains a node, and will then delete its machine.
+#[must_use]
+pub fn is_being_removed(node: &Node) -> bool {
+    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    taints.any(|taint| DRAIN_TAINTS.contains(&taint.key.as_str()))
+}
+
+/// Returns true if a node's annotations allow an autoscaler to remove it.
+#[must_use]
+pub fn allows_removal(node: &Node) -> bool {
+    MARKS.iter().any(|mark| node.annotations().get(*mark).is_some_and(|value| value == "false"))
+}
+
+/// Returns the merge patch that tells the cluster autoscaler whether it may choose a guard's node, if one is
+/// needed.
+#[must_use]
+pub fn offer_patch(guard: &Pod, is_offered: bool) -> Option<Value> {
+    (guard.annotations().contains_key(SAFE_TO_EVICT) != is_offered)
+        .then(|| json!({"metadata": {"annotations": {SAFE_TO_EVICT: is_offered.then_some("true")}}}))
 }
 
 fn image(spec: &StorageClusterSpec) -> String {

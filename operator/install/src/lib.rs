@@ -7,6 +7,7 @@
 //! Begin with [`plan()`].
 
 mod addresses;
+pub mod capacity;
 mod claims;
 mod firewall;
 pub mod guard;

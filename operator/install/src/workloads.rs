@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::members::{PEER_PORT, socket};
 use crate::scheduling::{self, REACTORS, Requests, Storage};
-use crate::{digest, endpoints};
+use crate::{digest, endpoints, guard};
 
 /// The chart's ConfigMap with the settings that members read at each start.
 pub const RELEASE: &str = "basalt-release";
@@ -570,9 +570,12 @@ impl Template {
             "selector": {"matchLabels": {WORKLOAD: name}},
             "template": {"metadata": {"labels": metadata["labels"], "annotations": {REVISION: revision, IMAGE: image}}, "spec": pod},
         });
+        let annotations = &mut spec["template"]["metadata"]["annotations"];
         let kind = if component == Component::CsiController {
+            annotations[guard::SAFE_TO_EVICT] = json!("true");
             "Deployment"
         } else {
+            annotations[guard::DAEMON_EVICTION] = json!("false");
             spec["updateStrategy"] = json!({"type": "OnDelete"});
             "DaemonSet"
         };

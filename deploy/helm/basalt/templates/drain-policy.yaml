@@ -28,6 +28,32 @@ spec:
   paramRef: {name: basalt, parameterNotFoundAction: Allow}
   validationActions: [Warn]
 ---
+# Hold on the guard of a node that autoscalers may remove. Such a guard gets its budget only when the drain begins.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: basalt-hold}
+spec:
+  paramKind: {apiVersion: basalt.storage/v1alpha1, kind: StorageCluster}
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods/eviction], operations: [CREATE]}
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: {{ quote .Release.Namespace }}}
+  matchConditions:
+    - {name: guard, expression: "request.name.startsWith('basalt-guard-')"}
+  validations:
+    - expression: "!dyn(params).metadata.?annotations[?('hold.basalt.storage/' + request.name)].hasValue()"
+      message: Basalt must move the node's data before the guard may go. Cordon the node, and try again in a few seconds
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: basalt-hold}
+spec:
+  policyName: basalt-hold
+  paramRef: {name: basalt, parameterNotFoundAction: Allow}
+  validationActions: [Deny]
+---
 # Limit of the operator's patches of Nodes to the marks for autoscalers.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy

@@ -80,6 +80,7 @@ automountServiceAccountToken: false
   - {apiGroups: [apps], resources: [deployments], verbs: [list, create, patch]}
   - {apiGroups: [""], resources: [pods], verbs: [list, create, patch, delete]}
   - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, create, patch, delete]}
+  - {apiGroups: [storage.k8s.io], resources: [csistoragecapacities], verbs: [list, create, patch, delete]}
   - {apiGroups: [""], resources: [secrets], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [serviceaccounts/token], resourceNames: [basalt-backups], verbs: [create]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [basalt-release, basalt-firewall], verbs: [get, update]}

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use basalt_client::{Client as ControlClient, ClientError};
 use basalt_crds::storage_cluster::{COMPONENT_LABEL, DrainPolicy, NAME};
 use basalt_crds::{StorageCluster, StorageNode};
-use basalt_install::guard::{self, NOTICE_PREFIX, OPERATOR_BUDGET};
+use basalt_install::guard::{self, HOLD_PREFIX, NOTICE_PREFIX, OPERATOR_BUDGET};
 use basalt_model::{
     self as model, Cordon, CordonPhase, CordonRequest, FeatureLevel, MemberId, Mutation, NodeName,
 };
@@ -41,6 +41,8 @@ const EVENT_REPEAT: Duration = Duration::from_secs(300);
 /// Most nodes with a notice, and its most characters: all annotations of an object share 256 KiB. Further
 /// nodes have only their events.
 const NOTICES_MAX: (usize, usize) = (128, 1_000);
+/// Most nodes that are offered to autoscalers, for the same reason. Further nodes keep their budgets.
+const OFFERED_MAX: usize = 512;
 
 /// The control plane's cordons.
 pub trait Cordons {
@@ -82,6 +84,10 @@ struct Pass {
     home: Option<String>,
     events: BTreeMap<String, Event>,
     notices: BTreeMap<String, String>,
+    /// Nodes that autoscalers may choose.
+    offered: BTreeSet<String>,
+    /// Annotations by which the admission policy holds guards.
+    holds: BTreeSet<String>,
     is_busy: bool,
     /// Last failure. One node's failure holds no other node back.
     failure: Option<InstallError>,
@@ -156,6 +162,10 @@ impl Drains {
                 continue;
             }
             let id: NodeName = name.parse()?;
+            if policy == model::DrainPolicy::Evict && guard::allows_removal(node) {
+                pass.offered.extend((pass.offered.len() < OFFERED_MAX).then(|| name.clone()));
+            }
+            let policy = if guard::is_being_removed(node) { model::DrainPolicy::Evict } else { policy };
             let observed = Observed {
                 cordoned,
                 guard: pass.guards.get(&guard::name(&name)).map_or(Guard::Absent, state),
@@ -224,6 +234,8 @@ impl Drains {
             budgets: budgets.iter().map(|budget| budget.name_any()).collect(),
             events: BTreeMap::new(),
             notices: BTreeMap::new(),
+            offered: BTreeSet::new(),
+            holds: BTreeSet::new(),
             is_busy: false,
             failure: None,
         })
@@ -250,20 +262,17 @@ impl Drains {
             pass.events.insert(node.to_string(), event);
         }
         let pod = pass.guards.remove(&name);
-        let holds_operator =
-            holds && observed.guard == Guard::Running && pass.home.as_deref() == Some(node.as_str());
-        let budgets =
-            holds.then_some(name.as_str()).into_iter().chain(holds_operator.then_some(OPERATOR_BUDGET));
-        let missing: Vec<_> = budgets.filter(|budget| !pass.budgets.remove(*budget)).collect();
-        for budget in missing {
-            self.objects.apply::<PodDisruptionBudget>(guard::budget(budget)).await?;
-        }
+        self.protect(node.as_str(), holds, observed, pass).await?;
         if let Some(request) = request {
             let cordon = match request {
                 Request::Set(cordon) => Some(cordon),
                 Request::End => None,
             };
             control.set(Mutation::SetCordon { node: node.clone(), cordon }).await?;
+        }
+        let is_offered = pass.offered.contains(node.as_str());
+        if let Some(patch) = pod.as_ref().and_then(|pod| guard::offer_patch(pod, is_offered)) {
+            self.objects.local::<Pod>().patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await?;
         }
         let StorageCluster { spec, status, .. } = &pass.cluster;
         if creates_guard {
@@ -287,13 +296,43 @@ impl Drains {
         Ok(())
     }
 
-    /// Writes the notices, and deletes the budgets and guards that no plan has kept. The operator's own
-    /// budget goes last: this process may end with it.
+    /// Keeps a guard that `holds` from being evicted. Autoscalers choose no node with an exhausted budget
+    /// (Karpenter's `ValidatePodsDisruptable`), so an offered node has a hold instead, until its drain
+    /// begins. Either one ends only after the other is stored.
+    async fn protect(
+        &self,
+        node: &str,
+        holds: bool,
+        observed: &Observed<'_>,
+        pass: &mut Pass,
+    ) -> Result<(), InstallError> {
+        let (name, is_running) = (guard::name(node), observed.guard == Guard::Running);
+        let hold = format!("{HOLD_PREFIX}{name}");
+        let has_hold = pass.cluster.annotations().contains_key(&hold);
+        let wants_hold = pass.offered.contains(node) && !observed.cordoned && observed.known == Ok(None);
+        pass.holds.extend((has_hold || wants_hold).then(|| hold.clone()));
+        if holds && !(has_hold && wants_hold) {
+            let own = (is_running && pass.home.as_deref() == Some(node)).then_some(OPERATOR_BUDGET);
+            let budgets = [name.as_str()].into_iter().chain(own);
+            let missing: Vec<_> = budgets.filter(|budget| !pass.budgets.remove(*budget)).collect();
+            for budget in missing {
+                self.objects.apply::<PodDisruptionBudget>(guard::budget(budget)).await?;
+            }
+        }
+        if !wants_hold {
+            pass.holds.remove(&hold);
+        }
+        Ok(())
+    }
+
+    /// Writes the notices and holds, and deletes the budgets and guards that no plan has kept. The operator's
+    /// own budget goes last: this process may end with it.
     async fn conclude(&self, pass: Pass) -> Result<Duration, InstallError> {
         let present = pass.cluster.annotations();
-        let old = present.keys().filter(|key| key.starts_with(NOTICE_PREFIX));
+        let old = present.keys().filter(|key| key.starts_with(NOTICE_PREFIX) || key.starts_with(HOLD_PREFIX));
         let mut patch: Map<_, _> = old.map(|key| (key.clone(), Value::Null)).collect();
-        for (key, notice) in pass.notices.into_iter().take(NOTICES_MAX.0) {
+        let holds = pass.holds.into_iter().map(|key| (key, "true".to_owned()));
+        for (key, notice) in pass.notices.into_iter().take(NOTICES_MAX.0).chain(holds) {
             // The apiserver drops a policy's message that has a line break.
             let notice: String = notice.replace('\n', " ").chars().take(NOTICES_MAX.1).collect();
             match present.get(&key) == Some(&notice) {

@@ -3,6 +3,7 @@
 //! The installer has a lease of its own, since the other loops cannot start before it has made a control
 //! plane. Begin with [`run`].
 
+pub mod capacity;
 mod certificates;
 mod claims;
 mod connection;
@@ -143,6 +144,7 @@ pub async fn run(installation: Installation, shutdown: impl Future<Output = ()>)
                     lost = election.keep() => tracing::warn!(?lost, "the installer's lease is lost"),
                     () = lead(&mut installer, (&mut drains, &latest), &objects, &gate) => (),
                     () = uninstall_guard::run(&objects) => (),
+                    () = capacity::run(&objects) => (),
                     () = claims::run(&objects, for_claims.clone()) => (),
                 },
                 // A standby is ready, or its Deployment would never end the process before it.

@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 
 use basalt_client::ClientError;
+use basalt_controller::install::capacity;
 use basalt_controller::install::drains::{Cordons, Drains};
 use basalt_model::{Body, Cordon, Mutation, NodeName, Presence};
 use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::storage::v1::CSIStorageCapacity;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
-use kube::api::{Patch, PatchParams};
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::core::Selector;
 use serde_json::json;
 
 use super::chart::{CHART, helm, render, storage_cluster, until_printed};
@@ -81,18 +84,20 @@ impl Scene {
         self.control.state().cordons().values().map(|cordon| format!("{:?}", cordon.phase)).collect()
     }
 
-    /// Waits until the eviction of a pod is refused with these words.
+    /// Waits until a budget refuses the eviction of a pod, with these words.
     fn refuses(&self, pod: &str, words: &str) {
+        self.answers_eviction(pod, "", |said| said.contains("disruption budget") && said.contains(words));
+    }
+
+    fn answers_eviction(&self, pod: &str, query: &str, is_awaited: impl Fn(&str) -> bool) {
         let file = tempfile::NamedTempFile::new().unwrap();
         let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}});
         std::fs::write(&file, eviction.to_string()).unwrap();
         let command = format!(
-            "create --raw=/api/v1/namespaces/basalt/pods/{pod}/eviction -f={}",
+            "create --raw=/api/v1/namespaces/basalt/pods/{pod}/eviction{query} -f={}",
             file.path().display()
         );
-        until_printed(&self.fixture, &command, |said| {
-            said.contains("disruption budget") && said.contains(words)
-        });
+        until_printed(&self.fixture, &command, is_awaited);
     }
 
     fn marks(&self, node: &str) -> String {
@@ -122,7 +127,10 @@ async fn a_drain_waits_with_a_reason_until_the_node_is_released() {
     the_release_ends_when_the_guard_runs_again(&mut scene).await;
     a_release_waits_for_the_restart_of_an_upgrade(&mut scene).await;
     a_member_counts_as_long_as_it_has_a_pod(&mut scene).await;
+    an_autoscaler_waits_for_the_data_to_move(&mut scene).await;
+    an_offered_node_is_held_without_a_budget(&mut scene).await;
     guards_follow_the_spec(&mut scene).await;
+    a_future_node_has_capacity(&scene).await;
 }
 
 async fn below_its_level_nothing_is_guarded(scene: &mut Scene) {
@@ -222,6 +230,74 @@ async fn a_member_counts_as_long_as_it_has_a_pod(scene: &mut Scene) {
     assert_eq!(Vec::from_iter(cordons.values().flat_map(|it| &it.members).map(|id| id.get())), [7]);
     scene.run("delete pod/unlisted");
     assert_eq!(scene.pass(true).await, format!("{GUARD} {GUARD}"));
+}
+
+/// The policy is `Standard`, under which a cordon lets the node's single copy go.
+async fn an_autoscaler_waits_for_the_data_to_move(scene: &mut Scene) {
+    scene.set_status(&format!("pdb/{GUARD}"), &json!({"observedGeneration": 1, "desiredHealthy": 1}));
+    for taint in ["karpenter.sh/disrupted", "ToBeDeletedByClusterAutoscaler"] {
+        scene.run(&format!("taint node n-1 {taint}:NoSchedule"));
+        assert_eq!(scene.pass(true).await, format!("{GUARD} {GUARD}"));
+        scene.refuses(GUARD, "node n-1: Evict");
+        scene.run(&format!("taint node n-1 {taint}-"));
+        scene.pass(true).await;
+        assert_eq!(scene.phase(), "");
+    }
+}
+
+async fn an_offered_node_is_held_without_a_budget(scene: &mut Scene) {
+    let is_safe = |scene: &Scene| scene.run(&format!("get pod/{GUARD} -o=yaml")).contains("safe-to-evict");
+    let with_budget = format!("{GUARD} {GUARD}");
+    scene.set_spec(&json!({"drainPolicy": "Evict"}));
+    assert_eq!((scene.pass(true).await, is_safe(scene)), (GUARD.into(), true));
+    scene.answers_eviction(GUARD, "?dryRun=All", |said| said.contains("must move the node's data"));
+    assert_eq!(scene.phase(), "", "the node stays in service");
+    assert_eq!(scene.pass(false).await, with_budget);
+    assert_eq!(scene.pass(true).await, GUARD);
+
+    scene.run("taint node n-1 karpenter.sh/disrupted:NoSchedule");
+    assert_eq!(scene.pass(true).await, with_budget);
+    scene.set_status(&format!("pdb/{GUARD}"), &json!({"observedGeneration": 1, "desiredHealthy": 1}));
+    scene.refuses(GUARD, "node n-1: Evict");
+    scene.run("taint node n-1 karpenter.sh/disrupted-");
+    scene.run("annotate --overwrite node n-1 karpenter.sh/do-not-disrupt=true");
+    assert_eq!((scene.pass(true).await, is_safe(scene)), (with_budget, false));
+    scene.run("annotate --overwrite node n-1 karpenter.sh/do-not-disrupt=false");
+}
+
+/// The test plays the provisioner. No Node here has the driver's label.
+async fn a_future_node_has_capacity(scene: &Scene) {
+    let publish = |name: &str, owner: &str, class: &str, largest: Option<&str>| {
+        let owner = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": owner, "uid": "u"});
+        let object = json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIStorageCapacity",
+            "metadata": {"name": name, "namespace": "basalt", "ownerReferences": [owner]},
+            "nodeTopology": {"matchLabels": {"basalt.storage/node": name}},
+            "storageClassName": class, "capacity": "9Gi", "maximumVolumeSize": largest});
+        apply(&scene.fixture, &object.to_string());
+    };
+    let copies = async || {
+        capacity::pass(scene.client.clone(), "basalt").await.unwrap();
+        let params = ListParams::default().labels(basalt_install::SELECTOR);
+        let api = Api::<CSIStorageCapacity>::namespaced(scene.client.clone(), "basalt");
+        let describe = |it: CSIStorageCapacity| {
+            let selector = Selector::try_from(it.node_topology.unwrap()).unwrap();
+            let nodes = kubectl(&scene.fixture, &["get", "nodes", "-o=name", &format!("-l={selector}")]);
+            json!([it.storage_class_name, it.maximum_volume_size, nodes.trim()])
+        };
+        serde_json::Value::from_iter(api.list(&params).await.unwrap().into_iter().map(describe))
+    };
+    scene.run("label node n-1 kubernetes.io/os=windows");
+    publish("foreign", "another-driver", "slow", None);
+    for largest in [None, Some("5Gi")] {
+        for node in ["a", "b"] {
+            publish(node, "basalt-csi-controller", "fast", largest);
+        }
+        assert_eq!(copies().await, json!([["fast", largest, "node/worker"]]));
+    }
+    scene.set_spec(&json!({"pods": {"csiNode": {"nodeSelector": {"uses": "basalt"}}}}));
+    assert_eq!(copies().await, json!([["fast", "5Gi", ""]]));
+    scene.run("delete csistoragecapacity a b");
+    assert_eq!(copies().await, json!([]));
 }
 
 async fn guards_follow_the_spec(scene: &mut Scene) {
