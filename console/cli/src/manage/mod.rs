@@ -179,13 +179,16 @@ pub(crate) async fn run(settings: &Settings, command: Command, format: Format) -
         flags::Wish::Put(requests) => plan(&client, requests).await?,
         flags::Wish::Delete(deletion) => vec![plan_deletion(&client, &deletion).await?],
     };
+    let sources = BTreeSet::from_iter(steps.iter().filter_map(Step::source));
     for step in &steps {
         if !options.dry_run {
+            let is_source = sources.contains(&(step.kind, step.name.as_str()));
+            let wait = options.wait.or(is_source && step.action() == Action::Created);
             let done = match &step.work {
                 Work::Nothing => Ok(()),
-                Work::Node(work) => work.run(&client, options.wait).await,
-                Work::Volume(work) => work.run(&client, options.wait, turn.take()).await,
-                Work::Snapshot(work) => work.run(&client, options.wait).await,
+                Work::Node(work) => work.run(&client, wait).await,
+                Work::Volume(work) => work.run(&client, wait, turn.take()).await,
+                Work::Snapshot(work) => work.run(&client, wait).await,
             };
             done.with_context(|| format!("{} {}", step.kind.noun(), step.name))?;
         }
