@@ -33,7 +33,7 @@ const CATALOGUES: [Catalogue; 3] = [
 
 /// Strings that look like a reason and are none.
 const NO_REASONS: &[&str] =
-    &["Failed", "LinkKey", "NoExecute", "Snapshot", "StorageNode", "String", "Volume"];
+    &["Failed", "Gi", "LinkKey", "NoExecute", "Pi", "Snapshot", "StorageNode", "String", "Ti", "Volume"];
 
 pub(super) fn judge(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
