@@ -166,7 +166,8 @@ mod tests {
             Vec::from_iter(of_pool_tests),
             ["basalt-agent", "basalt-cache", "basalt-files", "basalt-lvol", "basalt-replica", "basalt-zoned"]
         );
-        assert_eq!(of("docs/guide/replicas.md").filterset(), "none() | package(=basalt-cli)");
+        assert_eq!(of("docs/guide/claims.md").filterset(), "none() | package(=basalt-csi)");
+        assert!(of("docs/guide/volumes.md").affect(Inputs::Programs));
         assert_eq!(steps(of("docs/develop/arm.md")), [true, false, false, false]);
         assert!(of("docs/reference/reasons.md").affect(Inputs::Programs));
         let ansible =

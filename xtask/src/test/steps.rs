@@ -196,8 +196,8 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
         ),
         (
             "up",
-            "the other ways up: an existing Kubernetes, the foreground, no root; the plugin by a kubeconfig",
-            tests("bad_files|other_ways_up|plugin|disasters"),
+            "the guides; `up` on an existing Kubernetes and without root; the plugin by a kubeconfig",
+            tests("bad_files|guides|other_ways_up|plugin|disasters"),
             70,
         ),
     ];

@@ -12,6 +12,7 @@ mod disasters;
 mod doors;
 mod files;
 mod guest_rig;
+mod guides;
 mod host_fates;
 mod initiator;
 mod linux_host;
