@@ -48,7 +48,7 @@ impl Exports {
 
     /// Returns the export of a device, which is made at its first use.
     pub(super) fn share(&mut self, devices: &Devices, name: &str) -> Result<Arc<Export>> {
-        let (was_claimed, claim) = (devices.is_claimed(name), devices.claim(name)?);
+        let (was_claimed, claim) = (devices.is_claimed(name), devices.claim(name).map_err(invalid)?);
         if let Some(export) = self.find(&claim.name) {
             return Ok(export);
         }

@@ -297,8 +297,7 @@ fn list(registry: &mut Registry, mut params: Params) -> Result {
 }
 
 fn export(registry: &mut Registry, params: &mut Params, field: &str) -> Result<Arc<Export>> {
-    let shared = registry.targets.exports.share(&registry.devices, &params.required::<String>(field)?);
-    shared.map_err(|error| Error::invalid(error.message))
+    registry.targets.exports.share(&registry.devices, &params.required::<String>(field)?)
 }
 
 fn check_transport(params: &mut Params, field: &str) -> Result<()> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use basalt_iscsi::{Access, Iqn, Target, TargetConfig, WINDOW};
 use basalt_scsi::Lun;
-use basalt_spdk_rpc::Params;
+use basalt_spdk_rpc::{Errno, Error, Params};
 use serde_json::{Value, json};
 
 use super::auth::Auth;
@@ -81,7 +81,7 @@ impl Iscsi {
         let (name, iqn) = self.full_name(&mut params)?;
         params.finish()?;
         match self.nodes.get_mut(&iqn) {
-            None => Err(invalid(format!("there is no target node {name}"))),
+            None => Err(Error::errno(Errno::NoEntry, format!("there is no target node {name}"))),
             Some(node) if node.is_from_flags => Err(made_by_flags(name)),
             Some(node) => Ok(node),
         }

@@ -4,7 +4,7 @@ use basalt_nvmf_auth::psk::{ConfiguredPsk, Derivation, IdentityVersion, TlsKeys}
 use basalt_nvmf_auth::{Credentials, FileError, Group, Hash, Secret};
 use basalt_nvmf_target::{AllowedHosts, Hosts, Target};
 use basalt_nvmf_transport::Nqn;
-use basalt_spdk_rpc::{Error, Params};
+use basalt_spdk_rpc::{Errno, Error, Params};
 use serde_json::{Value, json};
 
 use super::changing;
@@ -104,7 +104,8 @@ fn remove(registry: &mut Registry, mut params: Params) -> Result {
 fn set_keys(registry: &mut Registry, mut params: Params) -> Result {
     let (nqn, keys) = (host_name(&mut params)?, Host::read(&registry.targets.keyring, &mut params)?);
     change(registry, params, |subsystem| {
-        let host = subsystem.hosts.get_mut(&nqn).ok_or_else(|| no_host(&nqn))?;
+        let host =
+            subsystem.hosts.get_mut(&nqn).ok_or_else(|| Error::errno(Errno::Invalid, no_host(&nqn)))?;
         *host = Host { psk: host.psk.take(), ..keys };
         Ok(())
     })

@@ -7,7 +7,7 @@ use basalt_nvme_wire::fabrics::DISCOVERY_NQN;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_target::{AllowedHosts, NAMESPACES_MAX, NamespaceIdentity, Nsid, SubsystemConfig, Target};
 use basalt_nvmf_transport::{ControllerIdRange, Nqn};
-use basalt_spdk_rpc::{Call, Errno, Error, Params};
+use basalt_spdk_rpc::{Call, Error, Params};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -191,7 +191,7 @@ fn list(registry: &mut Registry, mut params: Params) -> Result {
     let (nvmf, wanted) = (&registry.targets.nvmf, params.optional::<String>("nqn")?);
     finish(params)?;
     let Some(nqn) = wanted else { return Ok(nvmf.in_order().map(Subsystem::describe).collect()) };
-    let missing = || Error::errno(Errno::NoDevice, format!("Subsystem with NQN '{nqn}' not found"));
+    let missing = || invalid(format!("Subsystem with NQN '{nqn}' not found"));
     Ok(json!([nvmf.subsystems.get(&nqn).ok_or_else(missing)?.describe()]))
 }
 
