@@ -187,12 +187,11 @@ impl Phone<'_> {
         self.leave(&format!("location = '{}{page}'", self.url));
     }
 
-    /// Follows the last visible link or button with this text.
+    /// Follows the first visible button with this text, or else such a link.
     #[track_caller]
     fn tap(&mut self, label: &str) {
-        let found = format!(
-            "all('main a, main button').findLast(it => it.offsetParent && it.innerText == {label:?})"
-        );
+        let candidates = "[...all('main button'), ...all('main a')]";
+        let found = format!("{candidates}.find(it => it.offsetParent && it.innerText == {label:?})");
         self.browser.until(&format!("Boolean({found})"));
         self.leave(&format!("{found}.click()"));
     }
