@@ -67,6 +67,12 @@ impl KubeArguments {
         self.kubeconfig.is_some() || self.context.is_some() || self.namespace.is_some()
     }
 
+    /// Returns the flags that lead kubectl to the same cluster.
+    pub(crate) fn for_kubectl(&self) -> Vec<std::ffi::OsString> {
+        let file = self.kubeconfig.iter().flat_map(|path| ["--kubeconfig".into(), path.into()]);
+        file.chain(self.context.iter().map(|name| format!("--context={name}").into())).collect()
+    }
+
     /// Reads the kubeconfig. `deadline` limits each later request.
     pub(crate) async fn connect(&self, deadline: Duration) -> anyhow::Result<Kubernetes> {
         let mut config = self.config()?;

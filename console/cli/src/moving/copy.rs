@@ -45,7 +45,7 @@ impl Transfer<'_> {
             let arguments = [pass, self.from, self.to, &offset.to_string(), &length.to_string()];
             let mut pass = async |server| self.shell.pass(&arguments, server, &mut show).await;
             let outcome = match self.image {
-                Some(image) => image.serve(self.to == LOCAL, async |socket| pass(Some(socket)).await).await,
+                Some(image) => image.serve(self.to == LOCAL, self.shell.socket.as_deref(), pass).await,
                 None => pass(None).await,
             };
             anyhow::Ok(outcome?.difference.is_some())

@@ -1,6 +1,7 @@
 #!/bin/sh
 # One pass of a move, in its worker: TOKEN PASS SOURCE [TARGET [OFFSET LENGTH]].
 # The path "-" is an NBD server on standard input and output, so all messages go to standard error.
+# With BASALT_SOCKET, that server listens there instead.
 set -eu
 exec 3<&0 4>&1 1>&2
 [ "$1" = "$BASALT_RUN" ] || { echo "another run of this command has taken over"; exit 1; }
@@ -13,7 +14,7 @@ result=ok
 chunk() {
     printf 'driver=raw,offset=%s,size=%s,file.driver=' "$offset" "$length"
     if [ "$1" = - ]; then
-        echo "nbd,file.open-timeout=10,file.server.type=unix,file.server.path=$scratch/nbd"
+        echo "nbd,file.open-timeout=10,file.server.type=unix,file.server.path=${BASALT_SOCKET:-$scratch/nbd}"
     elif [ -b "$1" ]; then
         echo "host_device,file.filename=$1"
     else
@@ -34,7 +35,7 @@ files() {
         --filter='-x security.selinux' --filter='-x system.*' "$@" "$source/" "$target/"
 }
 
-if [ "$source" = - ] || [ "$target" = - ]; then
+if [ -z "${BASALT_SOCKET-}" ] && { [ "$source" = - ] || [ "$target" = - ]; }; then
     socat -b 262144 "UNIX-LISTEN:$scratch/nbd,accept-timeout=60" STDIO <&3 >&4 &
     until [ -S "$scratch/nbd" ]; do
         kill -0 $!

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, bail, ensure};
 
 use super::content::Head;
-use super::shell::tool;
+use super::shell::{private_folder, tool};
 
 /// Time for `qemu-nbd` to start, and to end after its client.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(120);
@@ -135,15 +135,16 @@ impl Image {
         Ok(())
     }
 
-    /// Serves the image on one connection, which `client` gets. Writes are durable afterwards.
+    /// Serves the image on one connection. `client` gets that, unless it connects to `shared` itself. Writes
+    /// are durable afterwards.
     pub(super) async fn serve<T>(
         &self,
         is_writable: bool,
-        client: impl AsyncFnOnce(OwnedFd) -> anyhow::Result<T>,
+        shared: Option<&Path>,
+        client: impl AsyncFnOnce(Option<OwnedFd>) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-        let folder = tempfile::Builder::new().permissions(private).tempdir()?;
-        let (socket, began) = (folder.path().join("nbd"), Instant::now());
+        let (folder, began) = (private_folder()?, Instant::now());
+        let socket = shared.map_or(folder.path().join("nbd"), Path::to_owned);
         let mut command = tokio::process::Command::new("qemu-nbd");
         command.args(["--format", self.format.as_str(), "--socket"]).arg(&socket);
         command.arg(if is_writable { "--discard=unmap" } else { "--read-only" }).arg(&self.path);
@@ -151,16 +152,18 @@ impl Image {
         let mut server = server.context("cannot run qemu-nbd")?;
         let failure = || format!("qemu-nbd has failed on {}", self.path.display());
         let connection = loop {
-            match UnixStream::connect(&socket) {
-                Ok(connection) => break connection,
-                Err(_) => {
-                    ensure!(server.try_wait()?.is_none() && began.elapsed() < SERVER_TIMEOUT, failure())
-                }
+            let listening = match shared {
+                Some(socket) => socket.metadata().map(|_| None),
+                None => UnixStream::connect(&socket).map(|stream| Some(OwnedFd::from(stream))),
+            };
+            if let Ok(connection) = listening {
+                break connection;
             }
+            ensure!(server.try_wait()?.is_none() && began.elapsed() < SERVER_TIMEOUT, failure());
             tokio::time::sleep(Duration::from_millis(10)).await;
         };
         drop(folder);
-        let outcome = client(connection.into()).await?;
+        let outcome = client(connection).await?;
         let ended = tokio::time::timeout(SERVER_TIMEOUT, server.wait()).await.with_context(failure)??;
         ensure!(ended.success(), failure());
         if is_writable {

@@ -26,6 +26,7 @@ const OF_BINDING: [&str; 4] = [
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("skip_trusted_xattrs", |flag| flag.hide(false)))]
+#[command(mut_arg("direct", |flag| flag.hide(true)))]
 pub(crate) struct MigrateArguments {
     /// The claim; no pod may use it
     #[arg(value_name = "NAMESPACE/CLAIM", value_parser = claim_name)]

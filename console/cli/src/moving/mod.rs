@@ -59,6 +59,9 @@ struct MoveArguments {
     /// Node of the worker pod [default: any]
     #[arg(long, value_name = "NAME", value_parser = object_name)]
     node: Option<String>,
+    /// Send the data past the API server; this machine must be the node that --node names
+    #[arg(long, requires = "node")]
+    direct: bool,
     /// Image of the worker pod [default: basalt-transfer, from the installed repository]
     #[arg(long, value_name = "NAME")]
     image: Option<String>,

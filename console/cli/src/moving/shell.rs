@@ -11,6 +11,8 @@ use tokio::process::{ChildStderr, Command};
 
 /// Variable of the worker that tells runs of the plugin apart.
 pub(super) const TOKEN_VARIABLE: &str = "BASALT_RUN";
+/// Variable of a worker on this machine, with the socket of the NBD server.
+pub(super) const SOCKET_VARIABLE: &str = "BASALT_SOCKET";
 /// Last lines of a pass that an error quotes, and the length at which a line is cut.
 const LINES_MAX: usize = 6;
 const LINE_BYTES_MAX: usize = 1_024;
@@ -20,6 +22,8 @@ pub(super) struct Shell {
     pub(super) program: &'static str,
     pub(super) words: Vec<OsString>,
     pub(super) token: String,
+    /// Path on this machine of the socket that [`SOCKET_VARIABLE`] names.
+    pub(super) socket: Option<std::path::PathBuf>,
 }
 
 /// Result of a complete pass.
@@ -81,6 +85,11 @@ pub(super) fn tool(command: &mut std::process::Command) -> anyhow::Result<Output
     let name = command.get_program().display().to_string();
     let package = if name.starts_with("qemu") { " (Debian: qemu-utils)" } else { "" };
     command.output().with_context(|| format!("this command needs {name}{package} on the PATH"))
+}
+
+/// Creates a folder for a socket that no other user may reach.
+pub(super) fn private_folder() -> std::io::Result<tempfile::TempDir> {
+    tempfile::Builder::new().permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700)).tempdir()
 }
 
 async fn last_lines(

@@ -8,7 +8,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use basalt_crds::GROUP;
 use serde_json::{Value, json};
 
-use super::record::{Goal, Phase, Record, Source, Staged};
+use super::record::{Goal, LABEL, Phase, Record, Source, Staged};
 use crate::backup::CLAIM_ANNOTATION;
 use crate::backup::objects::{is_ready, name_of, state, text};
 
@@ -214,7 +214,14 @@ fn name_volume(name: &str, hosts: &[String], staged: &Staged, seen: &Observed) -
     spec["allowedHosts"] = json!(hosts);
     create(Kind::Volume, &seen.named, json!({"metadata": {"name": name}, "spec": spec}))?;
     require(seen.named["spec"]["volumeId"] == spec["volumeId"], taken(&seen.named))?;
-    ready(Kind::Volume, &seen.named)
+    ready(Kind::Volume, &seen.named)?;
+    // The adoption has brought back the labels of the staging claim and of the CSI driver.
+    for label in [LABEL, "velero.io/exclude-from-backup"] {
+        if seen.named["metadata"]["labels"][label].is_string() {
+            patch(Kind::Volume, &seen.named, json!({"metadata": {"labels": {label: null}}}))?;
+        }
+    }
+    Continue(())
 }
 
 fn cancel(record: &Record, seen: &Observed) -> Flow {

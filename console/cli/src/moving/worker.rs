@@ -1,5 +1,6 @@
 //! Worker pod of a move. It holds the claims and sleeps, while the plugin runs passes in it.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
@@ -13,7 +14,7 @@ use super::MoveArguments;
 use super::apiserver::Apiserver;
 use super::driver::Cluster as _;
 use super::record::Record;
-use super::shell::{Shell, TOKEN_VARIABLE};
+use super::shell::{SOCKET_VARIABLE, Shell, TOKEN_VARIABLE, private_folder};
 use super::steps::{Kind, is_live};
 use crate::backup::objects::{Objects, is_ready, name_of, text};
 use crate::wait::{self, Poll};
@@ -31,6 +32,8 @@ pub(super) struct Worker<'a> {
     flags: &'a MoveArguments,
     manifest: Value,
     token: String,
+    /// Folder of this machine that the pod mounts, with `--direct`.
+    shared: Option<tempfile::TempDir>,
 }
 
 impl<'a> Worker<'a> {
@@ -50,11 +53,13 @@ impl<'a> Worker<'a> {
             "the source is a hostPath that names no node: give --node with the one that has the data"
         );
         let token = uuid::Uuid::new_v4().to_string();
-        let mut spec = spec(record, flags, &installed["spec"]["image"], &token);
+        let shared = flags.direct.then(private_folder).transpose()?;
+        let mut spec =
+            spec(record, flags, &installed["spec"]["image"], &token, shared.as_ref().map(|it| it.path()));
         if is_placed {
             spec["tolerations"] = json!([{"operator": "Exists", "effect": "NoSchedule"}]);
         }
-        Ok(Self { cluster, flags, manifest: record.temporary(&record.name, &spec), token })
+        Ok(Self { cluster, flags, manifest: record.temporary(&record.name, &spec), token, shared })
     }
 
     /// Asks whether Kubernetes would admit the pod.
@@ -62,7 +67,8 @@ impl<'a> Worker<'a> {
         let admitted = self.cluster.objects(Kind::Pod).create(&self.manifest, true).await;
         admitted.map(drop).map_err(|error| match error.to_string() {
             why if why.contains("PodSecurity") => anyhow!(
-                "{}; the worker needs the level baseline, and for files privileged or --skip-trusted-xattrs",
+                "{}; the worker needs the level baseline, and privileged with --direct, or for files without \
+                 --skip-trusted-xattrs",
                 why.rsplit_once("; ").map_or(&*why, |parts| parts.0)
             ),
             _ => error,
@@ -83,14 +89,20 @@ impl<'a> Worker<'a> {
                 "pod {name} lacks its image: {}; provide it, or give --image",
                 text(&waiting["message"])
             );
-            Ok(if is_ready(status) { Poll::Done(()) } else { Poll::Left(self.obstacle().await) })
+            let obstacle = self.obstacle(pod["spec"]["nodeName"].is_string()).await;
+            ensure!(
+                !obstacle.contains("volume \"plugin\""),
+                "--direct works only on the node itself: {obstacle}"
+            );
+            Ok(if is_ready(status) { Poll::Done(()) } else { Poll::Left(obstacle) })
         };
         wait::until(&format!("pod {name} runs"), self.flags.timeout, poll).await?;
         let mut words = self.cluster.kubectl_flags.clone();
         words.extend(
             ["exec", "-i", "-n", &self.cluster.namespace, name, "-c", "worker", "--"].map(Into::into),
         );
-        Ok(Shell { program: "kubectl", words, token: self.token.clone() })
+        let socket = self.shared.as_ref().map(|folder| folder.path().join("nbd"));
+        Ok(Shell { program: "kubectl", words, token: self.token.clone(), socket })
     }
 
     /// Returns once the pod has stopped. A pass on a dead node would never end.
@@ -105,17 +117,18 @@ impl<'a> Worker<'a> {
     }
 
     /// Returns the latest warning about the pod or the staging claim, which have the same name.
-    async fn obstacle(&self) -> String {
+    async fn obstacle(&self, is_scheduled: bool) -> String {
         let Apiserver { kubernetes, namespace, .. } = self.cluster;
         let api = Api::<Event>::namespaced(kubernetes.client.clone(), namespace);
-        let fields = format!("type=Warning,involvedObject.name={}", name_of(&self.manifest));
+        let current = if is_scheduled { "reason!=FailedScheduling," } else { "" };
+        let fields = format!("{current}type=Warning,involvedObject.name={}", name_of(&self.manifest));
         let events = kubernetes.ask("list events", api.list(&ListParams::default().fields(&fields))).await;
         let latest = events.into_iter().flatten().max_by_key(|event| event.last_timestamp.clone());
         latest.and_then(|event| event.message).unwrap_or_else(|| "it is starting".to_owned())
     }
 }
 
-fn spec(record: &Record, flags: &MoveArguments, image: &Value, token: &str) -> Value {
+fn spec(record: &Record, flags: &MoveArguments, image: &Value, token: &str, shared: Option<&Path>) -> Value {
     let is_block = record.copies_blocks();
     let mut volumes = vec![json!({"name": "tmp", "emptyDir": {}})];
     let (mut mounts, mut devices) = (vec![json!({"name": "tmp", "mountPath": "/tmp"})], Vec::new());
@@ -131,6 +144,14 @@ fn spec(record: &Record, flags: &MoveArguments, image: &Value, token: &str) -> V
     }
     // Without SYS_ADMIN, Linux hides the attributes trusted.* (xattr(7)), so their loss would go unnoticed.
     let capabilities = FOR_FILES.into_iter().chain((!flags.skip_trusted_xattrs).then_some("SYS_ADMIN"));
+    let mut capabilities = Vec::from_iter(capabilities.filter(|_| !is_block));
+    let mut variables = vec![json!({"name": TOKEN_VARIABLE, "value": token})];
+    if let Some(path) = shared.map(Path::to_string_lossy) {
+        volumes.push(json!({"name": "plugin", "hostPath": {"path": path, "type": "Directory"}}));
+        mounts.push(json!({"name": "plugin", "mountPath": "/plugin", "readOnly": true}));
+        variables.push(json!({"name": SOCKET_VARIABLE, "value": "/plugin/nbd"}));
+        capabilities.push("DAC_OVERRIDE");
+    }
     let installed = format!("{}/basalt-transfer:{}", text(&image["repository"]), text(&image["tag"]));
     let secrets = image["pullSecrets"].as_array().into_iter().flatten().map(|name| json!({"name": name}));
     let affinity = flags.node.as_ref().map(|node| {
@@ -145,12 +166,12 @@ fn spec(record: &Record, flags: &MoveArguments, image: &Value, token: &str) -> V
         "containers": [{
             "name": "worker", "command": ["sleep", "infinity"],
             "image": flags.image.as_ref().unwrap_or(&installed), "imagePullPolicy": image["pullPolicy"],
-            "env": [{"name": TOKEN_VARIABLE, "value": token}],
+            "env": variables,
             "volumeMounts": mounts, "volumeDevices": devices,
             "resources": {"requests": {"cpu": "100m"}, "limits": {"memory": flags.memory.to_string()}},
             "securityContext": {
                 "runAsUser": 0, "readOnlyRootFilesystem": true, "seccompProfile": {"type": "RuntimeDefault"},
-                "capabilities": {"drop": ["ALL"], "add": Vec::from_iter(capabilities.filter(|_| !is_block))},
+                "capabilities": {"drop": ["ALL"], "add": capabilities},
             },
         }],
     })

@@ -88,7 +88,7 @@ pub(super) fn an_image(pods: &Pods) -> Result<()> {
     )?;
 
     plugin.run_with_kills("import raw --volume=disk --class=encrypted")?;
-    plugin.run("export disk out.qcow2")?;
+    plugin.run("export disk out.qcow2 --direct --node=node-2")?;
     plugin.shell("qemu-img compare -F qcow2 raw out.qcow2")?;
     let kept = plain["metadata"]["name"].as_str().context("no name")?;
     pods.kubectl(&["patch", "pv", kept, "-p", r#"{"spec": {"persistentVolumeReclaimPolicy": "Delete"}}"#])?;

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::moving::copy::{LOCAL, Transfer};
 use crate::moving::image::{Image, ImageFormat};
-use crate::moving::shell::{Shell, TOKEN_VARIABLE};
+use crate::moving::shell::{SOCKET_VARIABLE, Shell, TOKEN_VARIABLE};
 
 const MIB: u64 = 1 << 20;
 
@@ -20,7 +20,7 @@ fn worker(script: &str) -> (tempfile::TempDir, Shell) {
     let folder = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     sh(folder.path(), script);
     let words = vec!["-C".into(), folder.path().into(), format!("{TOKEN_VARIABLE}=one").into()];
-    (folder, Shell { program: "env", words, token: "one".to_owned() })
+    (folder, Shell { program: "env", words, token: "one".to_owned(), socket: None })
 }
 
 #[tokio::test]
@@ -44,11 +44,15 @@ async fn an_interrupted_import_follows_its_changed_source_and_is_exported_again(
     Transfer { resumed: MIB, ..first }.blocks(image.size, MIB, note).await.unwrap();
     assert_eq!(checkpoints, [2, 3]);
 
-    for format in [ImageFormat::Raw, ImageFormat::Qcow2] {
+    let shared = tempfile::tempdir().unwrap();
+    let (socket, mut words) = (shared.path().join("nbd"), shell.words.clone());
+    words.push(format!("{SOCKET_VARIABLE}={}", socket.display()).into());
+    let direct = Shell { program: "env", words, token: shell.token.clone(), socket: Some(socket) };
+    for (format, shell) in [(ImageFormat::Raw, &shell), (ImageFormat::Qcow2, &direct)] {
         let path = folder.path().join("out");
         Image::clear(&path, format, image.size).unwrap();
         let out = Image::open(&path, Some(format)).unwrap();
-        let export = Transfer { from: "volume", to: LOCAL, image: Some(&out), ..first };
+        let export = Transfer { shell, from: "volume", to: LOCAL, image: Some(&out), ..first };
         export.blocks(out.size, 2 * MIB, async |_| Ok(())).await.unwrap();
         sh(folder.path(), "qemu-img compare './a,b:c' out; test $(du -k out | cut -f 1) -lt 2000");
     }
@@ -57,8 +61,8 @@ async fn an_interrupted_import_follows_its_changed_source_and_is_exported_again(
 #[tokio::test]
 async fn a_difference_a_silent_end_and_a_foreign_worker_are_errors() {
     let (_folder, shell) = worker("echo stale >to; truncate -s 1M from to");
-    let silent = Shell { program: "true", words: Vec::new(), token: String::new() };
-    let older = Shell { program: "env", words: shell.words.clone(), token: "older".to_owned() };
+    let silent = Shell { program: "true", words: Vec::new(), token: String::new(), socket: None };
+    let older = Shell { program: "env", words: shell.words.clone(), token: "older".to_owned(), socket: None };
     for (shell, expected) in [(&shell, "differs"), (&silent, "did not complete"), (&older, "taken over")] {
         let transfer = Transfer { shell, from: "from", to: "to", image: None, resumed: 0 };
         let error = transfer.blocks(MIB, MIB, async |_| Ok(())).await.unwrap_err().to_string();
