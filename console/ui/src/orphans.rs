@@ -12,7 +12,7 @@ pub struct Orphans<'a> {
     pub id: VolumeId,
     /// Name of the volume. Another one may have it by now.
     pub name: &'a VolumeName,
-    /// `Deleted`, `Reverted` for those from before a revert, or `Imported` for the data of a standby or restore.
+    /// `Deleted`, `Reverted`, or `Imported` for the data of a standby or restore.
     pub state: &'static str,
     /// Node and pool.
     pub placement: &'a Placement,

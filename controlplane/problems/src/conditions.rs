@@ -72,11 +72,11 @@ pub(crate) fn add(observed: &Observed<'_>, all: &mut Vec<Finding>) {
     // A snapshot or backup of a volume that is not created waits for the same thing.
     let volumes = found.iter().filter(|(it, _)| it.noun == "volume" && !pass.recorded.contains(&it.key()));
     let absent: HashMap<_, _> =
-        volumes.filter_map(|(it, own)| Some((it.name.clone(), own.first()?.clone()))).collect();
+        volumes.filter_map(|(it, own)| Some((it.name.clone(), own.first()?.id()))).collect();
     for (object, own) in &mut found {
         let Some(cause) = absent.get(&object.volume) else { continue };
         for finding in own.iter_mut().filter(|it| matches!(&*it.reason, "NotFound" | "SourceNotFound")) {
-            finding.causes.extend(cause.causes.iter().cloned().chain([cause.id()]));
+            finding.causes.insert(cause.clone());
         }
     }
     // Only an object knows since when its change or deletion has waited.

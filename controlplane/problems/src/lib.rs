@@ -123,15 +123,18 @@ impl Counts {
     }
 }
 
-/// Moves each finding below those that cause it. A cause is as severe as its worst effect. A finding whose
-/// causes are absent, or are effects themselves, stays an entry.
+/// Moves each finding below those that cause it, directly or through one other. A cause is as severe as its
+/// worst effect. A finding without such a cause stays an entry.
 fn fold(all: Vec<Finding>) -> Vec<Finding> {
     let present: HashSet<_> = all.iter().map(Finding::id).collect();
     let (effects, mut entries): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|it| it.causes.iter().any(|cause| present.contains(cause)));
     let index: HashMap<_, _> = entries.iter().enumerate().rev().map(|(at, it)| (it.id(), at)).collect();
+    let deeper: HashMap<_, _> = effects.iter().map(|it| (it.id(), it.causes.clone())).collect();
     for effect in effects {
-        let causes: Vec<_> = effect.causes.iter().filter_map(|cause| index.get(cause)).collect();
+        let indirect = effect.causes.iter().filter_map(|cause| deeper.get(cause)).flatten();
+        let causes: HashSet<_> =
+            effect.causes.iter().chain(indirect).filter_map(|cause| index.get(cause)).collect();
         for at in &causes {
             let cause = &mut entries[**at];
             cause.severity = cause.severity.min(effect.severity);

@@ -69,7 +69,8 @@ pub(crate) fn absence(node: &Node) -> Option<Finding> {
         _ if node.abandoned => ("Abandoned", LOST),
         Liveness::Lost { .. } => ("NodeNotConnected", "its daemon is not connected"),
     };
-    Some(Finding::worded(&format!("node {}", node.name), reason, message))
+    let subject = format!("node {}", node.name);
+    Some(Finding::worded(&subject, reason, message).because([id(&subject, "DaemonRefused")]))
 }
 
 /// Returns the findings that make a live node degraded, and those of RDMA.

@@ -37,6 +37,7 @@ impl World {
         let mut snapshot = json!(volume);
         (snapshot["name"], snapshot["volume"], snapshot["source"]) =
             (json!("s"), json!("db"), json!(volume.id));
+        snapshot["taken_at"] = json!(1);
         let node = serde_json::from_value(state["nodes"]["n1"].clone()).unwrap();
         let snapshot = serde_json::from_value(snapshot).unwrap();
         Self { node, volume, snapshot, objects: Vec::new(), lease: None, minute: 0 }
@@ -181,8 +182,10 @@ fn a_silent_node_is_one_entry_and_its_only_copies_change_the_advice() {
     (world.volume.replication, world.snapshot.replication) = (set.clone(), set);
     world.volume.state = VolumeState::Degraded { reason: "ReplicaUnavailable".into(), message: "m".into() };
     world.snapshot.state = VolumeState::Online;
-    let world = world.has(&["warning node n1: NodeNotConnected > backup b > volume db"]);
+    let mut world = world.has(&["warning node n1: NodeNotConnected > backup b > volume db"]);
     assert_ne!(world.findings()[0].advice, manual::ONLY_COPY);
+    world.node.observed.problems.extend(problem("DaemonRefused", "m"));
+    world.has(&["warning node n1: DaemonRefused > backup b > node n1 > volume db"]);
 }
 
 #[test]
