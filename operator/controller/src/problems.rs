@@ -19,9 +19,9 @@ use crate::watch_cache::WatchCache;
 
 /// Shortest and longest pause between two counts.
 const PAUSE_MIN: Duration = Duration::from_secs(15);
-const PAUSE_MAX: Duration = Duration::from_secs(120);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Ratio of the pause to the time that a count took, so that a large cluster is counted less often.
-const PAUSE_FACTOR: u32 = 30;
+const PAUSE_FACTOR: u32 = 10;
 /// Deadline of a list. After it the last count stays.
 const DEADLINE: Duration = Duration::from_secs(30);
 

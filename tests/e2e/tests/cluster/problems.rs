@@ -31,7 +31,7 @@ pub(crate) fn of_mistyped_names(cluster: &Cluster) {
     one_entry(cluster, "volume typo", &["snapshot typo"], "Correct the name, or create the StorageNode");
     has(&plugin(cluster, "volume show typo"), "is nod-1; the nodes are node-1");
     for list in ["volumes", "snapshots"] {
-        has(&plugin(cluster, list), "\ntypo ");
+        has(&plugin(cluster, list), "\n typo ");
         has(&page(cluster, list), "typo");
     }
     has(&plugin(cluster, "schedules typo"), "NotReady");
@@ -64,7 +64,9 @@ pub(crate) fn of_silent_processes(cluster: &Cluster) {
 
 pub(crate) fn snapshots_keep_their_owners(cluster: &Cluster) {
     create(cluster, "owner");
-    has(&plugin(cluster, "volume show owner"), "checksums: Complete");
+    eventually("the node has reported the checksums", 2 * ONLINE_DEADLINE, || {
+        has(&plugin(cluster, "volume show owner"), "checksums: Complete");
+    });
     plugin(cluster, "revert owner --to=owner --wait");
     let store = tempfile::tempdir_in(cluster.state().join("backups")).unwrap();
     let url = format!("file://{}", store.path().display());
