@@ -31,7 +31,7 @@ struct Rig {
     capacity: Cell<Option<usize>>,
     read_bytes: Cell<u64>,
     overwrites: bool,
-    /// Part of the keys whose reads fail, and the number of such reads.
+    /// Parts of the keys whose reads fail, with `|` between them, and the number of such reads.
     unreadable: Cell<Option<(&'static str, u32)>>,
     /// True if commits fail with an I/O error.
     fails_commits: Cell<bool>,
@@ -41,7 +41,7 @@ struct Rig {
 impl Store for Rig {
     fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>> {
         if let Some((part, left @ 1..)) = self.unreadable.get()
-            && key.contains(part)
+            && part.split('|').any(|it| key.contains(it))
         {
             self.unreadable.set(Some((part, left - 1)));
             return Box::pin(async { Err(Failure::new(FailureKind::Unavailable, "I/O error")) });

@@ -48,10 +48,9 @@ impl<'a> Triage<'a> {
                 Err(failure) if !is_damage(&failure) => failure,
                 answer => return answer,
             };
-            let mut heads =
-                self.inner.numbers("head").await?.into_iter().map(|it| self.inner.key("head", it));
-            let Some(head) = heads.rfind(|head| head != key) else { return Err(failure) };
-            self.inner.store.get(&head, None).await?;
+            if !self.serves_other_head(key).await? {
+                return Err(failure);
+            }
             cause = failure.message;
         }
         let (damage, mut failed) = (unreadable(key, &cause), self.failed.borrow_mut());
@@ -59,6 +58,17 @@ impl<'a> Triage<'a> {
             failed.insert(request, damage.clone());
         }
         Err(damage)
+    }
+
+    /// Returns true if the store serves a head other than `key`. Two are tried, as one may be unreadable too.
+    async fn serves_other_head(&self, key: &str) -> Result<bool> {
+        let heads = self.inner.numbers("head").await?.into_iter().rev().map(|it| self.inner.key("head", it));
+        for head in heads.filter(|head| head != key).take(2) {
+            if self.inner.store.get(&head, None).await.is_ok() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 

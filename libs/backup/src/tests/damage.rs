@@ -238,3 +238,11 @@ fn an_unreadable_head_does_not_stop_its_history() {
     rig.backup(&mut image, 4);
     rig.assert_holds(4, &image);
 }
+
+#[test]
+fn an_unreadable_head_hides_no_unreadable_pack() {
+    let (rig, _) = history();
+    rig.unreadable.set(Some(("/head/0000000006|/1-1", u32::MAX)));
+    rig.fails_commits.set(true);
+    assert_eq!(rig.verdict(&|_, _| ()), "ddd");
+}
