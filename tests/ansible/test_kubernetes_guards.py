@@ -130,6 +130,21 @@ def test_without_guards_a_member_that_fails_during_the_drain_holds_the_node_back
     assert '"unschedulable": false' in kube.commands[-1]
 
 
+def test_a_node_that_autoscalers_may_remove_is_guarded_by_its_hold() -> None:
+    holds = {"hold.basalt.storage/another": "true"}
+    status = {"featureLevel": 11, "members": [{"id": 1, "node": "n"}]}
+    installed = {"metadata": {"annotations": holds}, "spec": {}, "status": status}
+    answers = {"status": {"problems": ["drain of node n: NodeReleased: it may stop"]}}
+    kube = maintenance("stopped", {"node": machine()}, answers=answers, installed=installed)
+    guard = {"kind": "Pod", "metadata": {"name": "guard"}, "spec": {"nodeName": "n"}}
+    kube.items = lambda *words: [guard | {"status": {"phase": "Running"}}]
+    with pytest.raises(KubeError, match="until n is guarded"):
+        kube_maintenance.converge(kube)
+    holds["hold.basalt.storage/guard"] = "true"
+    kube_maintenance.converge(kube)
+    assert [command.split()[0] for command in kube.commands] == ["patch", "drain"]
+
+
 def test_only_voters_that_answer_count_and_a_lone_member_passes():
     obstacle = kube_maintenance.majority_obstacle
     assert obstacle(members(True), [1]) is None

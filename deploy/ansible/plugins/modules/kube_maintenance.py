@@ -71,6 +71,8 @@ from ..module_utils.kube_health import boot_obstacle
 BEGUN = "basalt.storage/ansible-maintenance"
 # Feature level from which guards hold drains back (docs/internals/drains.md).
 GUARD_LEVEL = 11
+# Prefix of the StorageCluster's annotations that replace the budgets of nodes that autoscalers may remove.
+HOLD_PREFIX = "hold.basalt.storage/"
 # States of a replica that is in sync and in service (`is_usable` in controlplane/model/src/replica_view.rs).
 USABLE = ("Online", "Leaving")
 
@@ -149,8 +151,10 @@ class Maintenance:
 
     def guard_obstacle(self) -> str | None:
         items = self.kube.items("pods,poddisruptionbudgets", "--selector=app.kubernetes.io/component=guard")
-        budgets = {name_of(it) for it in items if it["kind"] == "PodDisruptionBudget"}
-        guards = [it for it in items if it["spec"].get("nodeName") == self.name and name_of(it) in budgets]
+        held = {name_of(it) for it in items if it["kind"] == "PodDisruptionBudget"}
+        keys = annotations_of(self.kube.storage_cluster() or {"metadata": {}})
+        held.update(key[len(HOLD_PREFIX) :] for key in keys if key.startswith(HOLD_PREFIX))
+        guards = [it for it in items if it["spec"].get("nodeName") == self.name and name_of(it) in held]
         return (
             None if any(it["status"]["phase"] == "Running" for it in guards) else "its guard pod does not run"
         )
