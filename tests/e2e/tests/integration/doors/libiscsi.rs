@@ -22,7 +22,6 @@ const SKIPS: &[(&str, &str)] = &[
     // Optional commands that the disk does not have.
     ("ExtendedCopy", "is not implemented"),
     ("ReceiveCopyResults", "RECEIVE_COPY_RESULTS is not implemented"),
-    ("GetLBAStatus", "GET_LBA_STATUS is not implemented"),
     ("OrWrite", "ORWRITE is not implemented"),
     ("WriteAtomic16", "WRITEATOMIC16 is not implemented"),
     ("Sanitize", "--allow-sanitize flag is not set"),

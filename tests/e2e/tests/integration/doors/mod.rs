@@ -4,6 +4,7 @@ mod iscsi;
 mod libiscsi;
 mod nvme;
 mod rdma;
+mod spdk;
 mod vfio_user;
 mod vhost;
 mod vhost_scsi;
