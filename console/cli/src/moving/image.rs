@@ -145,11 +145,13 @@ impl Image {
     ) -> anyhow::Result<T> {
         let (folder, began) = (private_folder()?, Instant::now());
         let socket = shared.map_or(folder.path().join("nbd"), Path::to_owned);
-        let mut command = tokio::process::Command::new("qemu-nbd");
+        // A server without a client would outlive a killed plugin, and keep the image locked.
+        let mut command = tokio::process::Command::new("setpriv");
+        command.args(["--pdeathsig", "TERM", "qemu-nbd"]);
         command.args(["--format", self.format.as_str(), "--socket"]).arg(&socket);
         command.arg(if is_writable { "--discard=unmap" } else { "--read-only" }).arg(&self.path);
         let server = command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).spawn();
-        let mut server = server.context("cannot run qemu-nbd")?;
+        let mut server = server.context("this command needs setpriv (util-linux) on the PATH")?;
         let failure = || format!("qemu-nbd has failed on {}", self.path.display());
         let connection = loop {
             let listening = match shared {
