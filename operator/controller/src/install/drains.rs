@@ -1,6 +1,8 @@
 //! The loop that guards nodes against `kubectl drain`, by the plans of [`basalt_plan::drains`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,12 +16,14 @@ use basalt_model::{
 use basalt_plan::drains::{self, Guard, Observed, Plan, Request};
 use basalt_plan::{Event, EventKind};
 use basalt_telemetry::sentence;
+use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Client, Resource as _, ResourceExt as _};
 use kube_runtime::reflector::Store;
+use kube_runtime::watcher;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 
@@ -106,7 +110,7 @@ impl Drains {
         }
     }
 
-    /// Makes pass after pass. A cordon or uncordon cuts the pause between two short.
+    /// Makes pass after pass. A cordon, an uncordon or the StorageCluster's deletion cuts a pause short.
     pub(super) async fn run(
         &mut self,
         nodes: &Store<Node>,
@@ -115,6 +119,8 @@ impl Drains {
         let cordoned = || -> BTreeSet<String> {
             nodes.state().iter().filter(|node| guard::is_cordoned(node)).map(|node| node.name_any()).collect()
         };
+        let changes = super::follow(self.objects.global::<StorageCluster>());
+        let mut deletions = pin!(changes.filter(|it| ready(matches!(it, Ok(watcher::Event::Delete(_))))));
         while nodes.wait_until_ready().await.is_ok() {
             let (before, control) = (cordoned(), clients.borrow().clone());
             let mut pause = BUSY_PAUSE;
@@ -127,7 +133,10 @@ impl Drains {
             }
             let end = Instant::now() + pause;
             while Instant::now() < end && cordoned() == before {
-                tokio::time::sleep(POLL).await;
+                tokio::select! {
+                    Some(_) = deletions.next() => break,
+                    () = tokio::time::sleep(POLL) => (),
+                }
             }
         }
     }
@@ -144,7 +153,7 @@ impl Drains {
         let cluster = self.objects.global::<StorageCluster>().get_opt(NAME).await?;
         // A StorageCluster that was created again knows neither its members nor its level yet.
         let level = cluster.and_then(|cluster| cluster.status?.feature_level);
-        let Some(level) = level else { return Ok(BUSY_PAUSE) };
+        let Some(level) = level else { return self.restore_budgets().await.map(|()| BUSY_PAUSE) };
         let is_supported = level >= FeatureLevel::MAINTENANCE.0.into();
         let known = if is_supported { control.list().await } else { Ok(BTreeMap::new()) };
         let known = known.map_err(|error| error.to_string());
@@ -192,6 +201,21 @@ impl Drains {
             }
         }
         outcome
+    }
+
+    /// Gives each guard its budget. The holds have gone with a deleted StorageCluster.
+    async fn restore_budgets(&self) -> Result<(), InstallError> {
+        let selector = format!("app.kubernetes.io/name={NAME},{COMPONENT_LABEL}={}", guard::COMPONENT);
+        let params = ListParams::default().labels(&selector);
+        let guards = self.objects.local::<Pod>().list_metadata(&params).await?;
+        let budgets = self.objects.local::<PodDisruptionBudget>().list_metadata(&params).await?;
+        let present: BTreeSet<_> = budgets.iter().map(|budget| budget.name_any()).collect();
+        let missing: Vec<_> =
+            guards.iter().map(|pod| pod.name_any()).filter(|it| !present.contains(it)).collect();
+        for name in missing {
+            self.objects.apply::<PodDisruptionBudget>(guard::budget(&name)).await?;
+        }
+        Ok(())
     }
 
     /// Returns the storage nodes and the members' nodes, each with its members. A member that is moved or

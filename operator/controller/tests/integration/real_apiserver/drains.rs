@@ -129,6 +129,7 @@ async fn a_drain_waits_with_a_reason_until_the_node_is_released() {
     a_member_counts_as_long_as_it_has_a_pod(&mut scene).await;
     an_autoscaler_waits_for_the_data_to_move(&mut scene).await;
     an_offered_node_is_held_without_a_budget(&mut scene).await;
+    a_budget_replaces_the_hold_of_a_deleted_cluster(&mut scene, &cluster.to_string()).await;
     guards_follow_the_spec(&mut scene).await;
     a_future_node_has_capacity(&scene).await;
 }
@@ -263,6 +264,16 @@ async fn an_offered_node_is_held_without_a_budget(scene: &mut Scene) {
     scene.run("annotate --overwrite node n-1 karpenter.sh/do-not-disrupt=true");
     assert_eq!((scene.pass(true).await, is_safe(scene)), (with_budget, false));
     scene.run("annotate --overwrite node n-1 karpenter.sh/do-not-disrupt=false");
+}
+
+async fn a_budget_replaces_the_hold_of_a_deleted_cluster(scene: &mut Scene, manifest: &str) {
+    assert_eq!(scene.pass(true).await, GUARD);
+    scene.run("delete bsc/basalt");
+    assert_eq!(scene.pass(true).await, format!("{GUARD} {GUARD}"));
+    scene.run(&format!("delete pdb/{GUARD}"));
+    apply(&scene.fixture, manifest);
+    assert_eq!(scene.pass(true).await, format!("{GUARD} {GUARD}"), "the new one has no level yet");
+    scene.set_status("bsc/basalt", &json!({"featureLevel": 11}));
 }
 
 /// The test plays the provisioner. No Node here has the driver's label.
