@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use basalt_kube::packages::{self, Requirement};
 
 use crate::architecture::Architecture;
 use crate::metadata::Metadata;
@@ -37,6 +38,8 @@ pub(crate) const RELEASES: [Release; 2] = [
         edits: &[(r#"resolver = "1""#, r#"resolver = "3""#)],
     },
 ];
+/// Tools that an earlier node service runs, and this tree's image lacks.
+const FORMER_NODE_TOOLS: &[Requirement] = &[Requirement { program: "nft", package: "nftables" }];
 /// Cargo settings that turn the commit's profile `dev` into this tree's. Nothing is optimised then, and a
 /// dependency with the same features is built once for both.
 const PROFILE: &str = r#"
@@ -127,9 +130,13 @@ impl PreviousRelease {
         command.env("CARGO_BUILD_BUILD_DIR", workspace::target_dir()?).env("CARGO_TARGET_DIR", &target);
         let names = [&PRODUCT[..], release.more_programs].concat();
         let programs = Programs::of_workspace(command, target.join("debug"), &names, progress)?;
+        packages::ensure(FORMER_NODE_TOOLS, &mut |text| progress.say(text))?;
         let images =
             images::of_product(&programs, Architecture::NATIVE, images::REPOSITORY, self.version, progress)?;
         for (program, mut image) in images {
+            if program == "basalt-csi" {
+                images::add_tools(&mut image, FORMER_NODE_TOOLS)?;
+            }
             for (key, value) in [("version", release.version), ("revision", release.commit)] {
                 image.labels.insert(format!("org.opencontainers.image.{key}"), value.to_owned());
             }

@@ -226,7 +226,8 @@ pub(crate) fn of_product(
     PROGRAMS.into_iter().chain([(transfer::NAME, ROOT)]).map(image).collect()
 }
 
-fn add_tools(image: &mut Image, tools: &[Requirement]) -> Result<()> {
+/// Adds programs of Debian packages, with their libraries.
+pub(crate) fn add_tools(image: &mut Image, tools: &[Requirement]) -> Result<()> {
     for Requirement { program, package } in tools {
         let found =
             archive::PATH.split(':').find_map(|folder| image.system.find(&format!("{folder}/{program}")));
