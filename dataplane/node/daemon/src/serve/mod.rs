@@ -60,7 +60,8 @@ pub(crate) enum PollingChoice {
 }
 
 /// Flags with which `--listen` and `--nqn` are optional.
-const INSTEAD_OF_NVMF: [&str; 7] = ["sockets", "scsi_socket", "nvme_sockets", "portals", "iqn", "rpc_socket", "json"];
+const INSTEAD_OF_NVMF: [&str; 7] =
+    ["sockets", "scsi_socket", "nvme_sockets", "portals", "iqn", "rpc_socket", "json"];
 
 /// Flags of `basaltd serve`.
 #[derive(Debug, clap::Args)]
@@ -240,7 +241,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let (tell, told) = std::sync::mpsc::sync_channel(1);
     // The receiver waits below.
     let reactors = Reactors::start(start, &target, move |_, siblings| drop(tell.send(siblings)))?;
-    let (siblings, remotes) = (told.recv().context("the reactor ended while it started")?, reactors.remotes());
+    let (siblings, remotes) =
+        (told.recv().context("the reactor ended while it started")?, reactors.remotes());
     let (disks, rdma) = (open_disks(options, &opener, &target, &remotes[0])?, RdmaMeter::default());
     let mut listeners = Listeners::start(&remotes[0], siblings, Arc::clone(&target), rdma.clone())?;
     let bound = addresses.into_iter().map(|address| listeners.acquire(address));
@@ -289,7 +291,12 @@ fn iscsi_access(options: &Options) -> anyhow::Result<basalt_iscsi::Access> {
 }
 
 /// Opens the devices of the command line on a reactor, and adds their namespaces.
-fn open_disks(options: &Options, opener: &Disks, target: &Arc<Target>, reactor: &Remote) -> anyhow::Result<Vec<Disk>> {
+fn open_disks(
+    options: &Options,
+    opener: &Disks,
+    target: &Arc<Target>,
+    reactor: &Remote,
+) -> anyhow::Result<Vec<Disk>> {
     let (specs, nqn) = (options.devices.clone(), options.nqn.clone());
     let (opener, target) = (opener.clone(), Arc::clone(target));
     resident::run_task(reactor, async move |handle| {

@@ -3,12 +3,12 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use basalt_nvmf_host::HostOptions;
 use basalt_nvmf_tcp::host::TcpHostOptions;
@@ -62,10 +62,10 @@ impl Daemon {
         self.call("bdev_get_bdevs", json!({ "name": name }))[0]["driver_specific"]["lvol"].take()
     }
 
-    /// Saves the devices for `--json=saved`.
-    fn save(&self) {
-        let config = self.call("framework_get_config", json!({ "name": "bdev" }));
-        let saved = json!({ "subsystems": [{ "subsystem": "bdev", "config": config }] });
+    /// Saves one part of the configuration for `--json=saved`.
+    fn save(&self, part: &str) {
+        let config = self.call("framework_get_config", json!({ "name": part }));
+        let saved = json!({ "subsystems": [{ "subsystem": part, "config": config }] });
         fs::write(self.socket.with_file_name("saved"), saved.to_string()).unwrap();
     }
 
@@ -170,11 +170,12 @@ fn volumes_keep_their_data_names_and_parents_over_a_restart() {
     assert_eq!(daemon.volume("t/copy")["num_allocated_clusters"], 12);
     daemon.call("nvmf_delete_subsystem", json!({ "nqn": NQN }));
     let before = daemon.call("bdev_get_bdevs", Value::Null);
-    daemon.save();
+    daemon.save("bdev");
     drop(daemon);
 
     let daemon = Daemon::start(folder.path(), &["--json=saved"]).unwrap();
     assert_eq!(daemon.call("bdev_get_bdevs", Value::Null), before);
+    daemon.call("bdev_set_qos_limit", json!({ "name": "t/copy", "r_mbytes_per_sec": 0 }));
     let session = daemon.connect(&["t/first", "t/copy", "t/v"]);
     assert_eq!([1, 2, 3].map(|nsid| session.read(nsid, 0, 1).unwrap()[0]), [1, 2, 3]);
     daemon.call("bdev_aio_delete", json!({ "name": "D" }));
@@ -190,7 +191,7 @@ fn a_store_loses_no_acknowledged_write_or_snapshot_to_sigkill() {
     for writes in [1, 7, 40] {
         let folder = tempfile::tempdir().unwrap();
         let daemon = Daemon::with_store(folder.path());
-        daemon.save();
+        daemon.save("bdev");
         let (session, socket, (tell, told)) =
             (daemon.connect(&["s/v"]), daemon.socket.clone(), mpsc::channel());
         let snapshots = std::thread::spawn(move || {
@@ -212,6 +213,76 @@ fn a_store_loses_no_acknowledged_write_or_snapshot_to_sigkill() {
         let session = daemon.connect(&["s/v"]);
         for byte in 1..=writes {
             assert!(session.read(1, u64::from(byte) * 16, 1).unwrap() == [byte; 4096], "{byte} of {writes}");
+        }
+    }
+}
+
+#[test]
+fn a_limit_follows_its_namespace_or_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let daemon = Daemon::start(folder.path(), &[]).unwrap();
+    for name in ["a", "b"] {
+        daemon.call("bdev_malloc_create", json!({ "name": name, "block_size": 512, "num_blocks": 2048 }));
+    }
+    let limit = |iops: u32| json!({ "name": "b", "rw_ios_per_sec": iops });
+    let namespace = |name: &str| json!({ "nqn": NQN, "namespace": { "bdev_name": name } });
+    let session = daemon.connect(&["a"]);
+    session.read(1, 0, 1).unwrap();
+    daemon.call("bdev_set_qos_limit", limit(100));
+    daemon.refuses("nvmf_subsystem_add_ns", namespace("b"), "several namespaces");
+    daemon.call("bdev_set_qos_limit", limit(0));
+    daemon.call("nvmf_subsystem_add_ns", namespace("b"));
+    daemon.refuses("bdev_set_qos_limit", limit(100), "several namespaces");
+    daemon.call("nvmf_subsystem_remove_ns", json!({ "nqn": NQN, "nsid": 1 }));
+    daemon.call("bdev_set_qos_limit", limit(100));
+    daemon.refuses("nvmf_subsystem_add_ns", namespace("a"), "several namespaces");
+    let start = Instant::now();
+    for lba in 0..60 {
+        session.read(2, lba, 1).unwrap();
+    }
+    assert!(start.elapsed() > Duration::from_millis(400), "the queue has the limits of the former device");
+}
+
+#[test]
+fn a_saved_subsystem_with_a_secure_listener_and_any_host_loads() {
+    let folder = tempfile::tempdir().unwrap();
+    let daemon = Daemon::start(folder.path(), &[]).unwrap();
+    daemon.call("nvmf_create_transport", json!({ "trtype": "tcp" }));
+    daemon.call("nvmf_create_subsystem", json!({ "nqn": NQN }));
+    let at = json!({ "trtype": "tcp", "traddr": "127.0.0.67", "trsvcid": "0" });
+    let listener = json!({ "nqn": NQN, "listen_address": at, "secure_channel": true });
+    daemon.call("nvmf_subsystem_add_listener", listener);
+    daemon.call("nvmf_subsystem_allow_any_host", json!({ "nqn": NQN, "allow_any_host": true }));
+    let before = daemon.call("framework_get_config", json!({ "name": "nvmf" }));
+    daemon.save("nvmf");
+    drop(daemon);
+    let daemon = Daemon::start(folder.path(), &["--json=saved"]).unwrap();
+    assert_eq!(daemon.call("framework_get_config", json!({ "name": "nvmf" })), before);
+}
+
+/// The image has each page that is not zero, after its offset. Its store was renamed, and its daemon killed.
+#[test]
+fn the_golden_store_opens_and_a_refused_deletion_leaves_it_served() {
+    let folder = tempfile::tempdir().unwrap();
+    let disk = fs::File::create(folder.path().join("disk")).unwrap();
+    disk.set_len(32 << 20).unwrap();
+    for record in include_bytes!("../golden/store-1.pages").chunks(8 + 4096) {
+        let (offset, page) = record.split_first_chunk().unwrap();
+        disk.write_all_at(page, u64::from_le_bytes(*offset)).unwrap();
+    }
+    for is_read_only in [false, true] {
+        let daemon = Daemon::start(folder.path(), &[]).unwrap();
+        let disk = json!({ "name": "D", "filename": "disk", "block_size": 4096, "readonly": is_read_only });
+        daemon.call("bdev_aio_create", disk);
+        assert_eq!(daemon.volume("t/snapshot")["clones"], json!(["v", "clone"]));
+        assert_eq!(daemon.volume("t/inflated")["thin_provision"], false);
+        let session = daemon.connect(&["t/v", "t/snapshot", "t/clone", "t/inflated"]);
+        if is_read_only {
+            daemon.refuses("bdev_lvol_delete", json!({ "name": "t/v" }), "read-only");
+            daemon.refuses("bdev_lvol_delete_lvstore", json!({ "lvs_name": "t" }), "read-only");
+        }
+        for (nsid, byte) in (1..).zip([2, 1, 1, 1]) {
+            assert!(session.read(nsid, 0, 1).unwrap() == [byte; 4096], "{nsid}");
         }
     }
 }

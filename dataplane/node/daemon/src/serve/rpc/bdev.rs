@@ -142,6 +142,7 @@ fn set_qos_limit(registry: &mut Registry, mut params: Params) -> Answer {
         return Err(Error::lacks(stores::LIMITED_BASE));
     }
     let limiter = device.io.limiter().cloned().ok_or_else(|| Error::lacks("limits on a --device"))?;
+    registry.targets.nvmf.limit(&registry.devices.reactor, &device.name, rates)?;
     on_reactor(&registry.devices.reactor, move |handle| limiter.set(handle.now(), rates)).map_err(failure)?;
     Ok(true.into())
 }

@@ -31,6 +31,15 @@ pub(super) fn check_base(device: &Device) -> Result<(), Error> {
     if device.rates() == Rates::default() { Ok(()) } else { Err(Error::lacks(LIMITED_BASE)) }
 }
 
+/// Refuses a deletion that cannot be written, before it takes any volume from its targets.
+pub(super) fn check_deletable(registry: &Registry, store: &Store) -> Result<(), Error> {
+    if registry.devices.get(&store.base)?.info().read_only() {
+        let cause = format!("{} is read-only: add it as a writable device first", store.base);
+        return Err(Error::errno(Errno::NotPermitted, cause));
+    }
+    Ok(())
+}
+
 /// Takes the last parameters, which name one store or none.
 fn named<'a>(registry: &'a Registry, mut params: Params, uuid_key: &str) -> Result<Option<&'a Store>, Error> {
     let given = (params.optional::<Uuid>(uuid_key)?, params.optional::<String>("lvs_name")?);
@@ -123,6 +132,7 @@ fn grow(registry: &mut Registry, params: Params) -> Answer {
 
 fn delete(registry: &mut Registry, params: Params) -> Answer {
     let store = one(registry, params)?;
+    check_deletable(registry, store)?;
     let (uuid, base) = (store.uuid, store.base.clone());
     registry.close_store(uuid)?;
     Store::wipe(&registry.devices.reactor, registry.devices.get(&base)?).map(|()| true.into())

@@ -160,6 +160,7 @@ fn delete(registry: &mut Registry, params: Params) -> Answer {
         }
     }
     let (_, &Volume { id, uuid, parent, store: store_uuid, .. }, store) = find(registry, &name)?;
+    stores::check_deletable(registry, store)?;
     let others = registry.devices.volumes_of(store_uuid).map(|(_, other)| other);
     let clones: Vec<_> = others.filter(|other| other.parent == Some(uuid)).cloned().collect();
     clones.iter().try_for_each(|clone| store.relabel(clone, &[Some(uuid), parent]))?;

@@ -33,7 +33,7 @@ const SOCKET_NAME: &str = "cntrl";
 
 pub(super) struct Listener {
     pub(super) address: Address,
-    needs_tls: bool,
+    pub(super) needs_tls: bool,
     /// Socket of vfio-user, while the subsystem has its namespace.
     socket: Option<Socket>,
 }

@@ -1,6 +1,7 @@
 //! NVMe-oF: transports, and the table of subsystems.
 
 mod hosts;
+mod limits;
 mod listeners;
 mod subsystems;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use basalt_bdev::{LimitedDevice, Limiter};
 use basalt_nvme_wire::fabrics::DISCOVERY_NQN;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_target::{AllowedHosts, NAMESPACES_MAX, NamespaceIdentity, Nsid, SubsystemConfig, Target};
@@ -45,6 +46,7 @@ pub(super) struct Subsystem {
     pub(super) hosts: BTreeMap<Nqn, Host>,
     pub(super) listeners: Vec<Listener>,
     pub(super) namespaces: BTreeMap<u32, Namespace>,
+    pub(super) limiter: Arc<Limiter>,
 }
 
 pub(super) struct Namespace {
@@ -66,6 +68,7 @@ impl Subsystem {
             hosts: BTreeMap::new(),
             listeners: Vec::new(),
             namespaces: BTreeMap::new(),
+            limiter: Arc::default(),
         }
     }
 
@@ -87,12 +90,24 @@ impl Subsystem {
             self.hosts.iter().map(|(nqn, host)| ("nvmf_subsystem_add_host", host.describe("host", nqn)));
         let namespaces =
             self.describe_namespaces().map(|one| ("nvmf_subsystem_add_ns", json!({ "namespace": one })));
-        let listeners = self.listeners.iter().map(|one| ("nvmf_subsystem_add_listener", one.settings()));
+        let listeners = self.listener_calls();
         let call = |(method, mut params): (&str, Value)| {
             params["nqn"] = self.nqn.as_str().into();
             Call::new(method, params)
         };
         create.into_iter().chain(hosts).chain(namespaces).chain(listeners).map(call).collect()
+    }
+
+    /// A secure listener can only be added while the subsystem does not allow any host.
+    fn listener_calls(&self) -> Vec<(&'static str, Value)> {
+        let add = |one: &Listener| ("nvmf_subsystem_add_listener", one.settings());
+        let (secure, plain): (Vec<_>, Vec<_>) = self.listeners.iter().partition(|one| one.needs_tls);
+        if secure.is_empty() || !self.allow_any_host {
+            return self.listeners.iter().map(add).collect();
+        }
+        let allow = |any: bool| [("nvmf_subsystem_allow_any_host", json!({ "allow_any_host": any }))];
+        let (secure, plain) = (secure.into_iter().map(add), plain.into_iter().map(add));
+        allow(false).into_iter().chain(secure).chain(allow(true)).chain(plain).collect()
     }
 
     fn settings(&self) -> Value {
@@ -227,7 +242,8 @@ fn add_namespace(registry: &mut Registry, mut params: Params) -> Result {
     if taken.values().any(|other| other.identity.uuid == uuid || other.identity.nguid == identity.nguid) {
         return Err(invalid("another namespace of the subsystem has this UUID or NGUID"));
     }
-    let device = Arc::clone(&claim.device);
+    subsystem.limit_new(&registry.devices.reactor, registry.devices.get(&name)?.rates())?;
+    let device = Arc::new(LimitedDevice::new(Arc::clone(&claim.device), Arc::clone(&subsystem.limiter)));
     nvmf.target
         .add_namespace(&subsystem.nqn, Nsid(nsid), identity, device, AnaState::Optimized)
         .map_err(invalid)?;
