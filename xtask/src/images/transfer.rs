@@ -12,6 +12,7 @@ pub(super) const TOOLS: &[Requirement] = &[
     Requirement { program: "rm", package: "coreutils" },
     Requirement { program: "sleep", package: "coreutils" },
     Requirement { program: "sync", package: "coreutils" },
+    Requirement { program: "find", package: "findutils" },
     Requirement { program: "blockdev", package: "util-linux" },
     Requirement { program: "qemu-img", package: "qemu-utils" },
     Requirement { program: "rsync", package: "rsync" },

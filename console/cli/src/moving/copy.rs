@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 
 use super::image::Image;
 use super::shell::Shell;
@@ -21,8 +21,8 @@ pub(super) struct Transfer<'a> {
     pub(super) to: &'a str,
     /// Image behind [`LOCAL`].
     pub(super) image: Option<&'a Image>,
-    /// Checkpoint of an earlier run.
-    pub(super) resumed: u64,
+    /// Checkpoint of an earlier run, which may also have written a part of the chunk that begins there.
+    pub(super) resumed: Option<u64>,
 }
 
 impl Transfer<'_> {
@@ -50,14 +50,14 @@ impl Transfer<'_> {
             };
             anyhow::Ok(outcome?.difference.is_some())
         };
-        for chunk in chunks.clone().filter(|chunk| chunk.0 >= self.resumed) {
+        for chunk in chunks.clone().filter(|chunk| chunk.0 >= self.resumed.unwrap_or(0)) {
             run("copy-blocks", "copying", chunk).await?;
             checkpoint(chunk.0 + chunk.1).await?;
         }
         let copied = Instant::now();
         for chunk in chunks {
             let mut differs = run("compare-blocks", "comparing", chunk).await?;
-            if differs && chunk.0 < self.resumed {
+            if differs && self.resumed.is_some_and(|at| chunk.0 <= at) {
                 run("rewrite-blocks", "rewriting", chunk).await?;
                 differs = run("compare-blocks", "comparing", chunk).await?;
             }
@@ -80,12 +80,17 @@ impl Transfer<'_> {
         mut checkpoint: impl AsyncFnMut(u64) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let Self { shell, from, to, .. } = *self;
+        ensure!(
+            !shell.pass(&["first-file", from], None, &mut |_| ()).await?.output.is_empty(),
+            "the source has no files: check --node, and that its disk is mounted; if the claim is meant to \
+             be empty, cancel, and create it again with the new class"
+        );
         let (mut progress, began) = (Progress::new(), Instant::now());
         let mut show = |line: &str| {
             let done = line.split(' ').next().and_then(|it| it.replace([',', '.'], "").parse().ok());
             progress.show(&format!("copying: {}", bytes(done.unwrap_or(0))));
         };
-        let pass = if self.resumed == 0 { "copy-files" } else { "rewrite-files" };
+        let pass = if self.resumed.unwrap_or(0) == 0 { "copy-files" } else { "rewrite-files" };
         shell.pass(&[pass, from, to], None, &mut show).await?;
         checkpoint(1).await?;
         let copied = Instant::now();

@@ -46,6 +46,7 @@ fi
 case $pass in
 geometry) blockdev --getsize64 --getss "$source" >&4 ;;
 head) head -c 8192 "$source" >&4 ;;
+first-file) find "$source/" ! -type d -print -quit >&4 ;;
 usage) du --summarize --block-size=1 "$source" "$target" >&4 ;;
 copy-blocks) blocks --target-is-zero ;;
 rewrite-blocks) blocks ;;

@@ -31,6 +31,7 @@ pub(super) struct Move<'a, C> {
     pub(super) cluster: &'a C,
     key: String,
     record: Record,
+    is_resumed: bool,
 }
 
 impl<'a, C: Cluster> Move<'a, C> {
@@ -38,18 +39,23 @@ impl<'a, C: Cluster> Move<'a, C> {
     pub(super) async fn find(cluster: &'a C, subject: &str) -> anyhow::Result<Option<Self>> {
         let key = key(subject);
         let record = parse(&cluster.get(Kind::ConfigMap, &key).await?)?;
-        Ok(record.map(|record| Self { cluster, key, record }))
+        Ok(record.map(|record| Self { cluster, key, record, is_resumed: true }))
     }
 
     pub(super) async fn begin(cluster: &'a C, subject: &str, record: Record) -> anyhow::Result<Self> {
         let (key, data) = (key(subject), json!({"record": json!(record).to_string()}));
         let metadata = json!({"name": key, "labels": {LABEL: record.name}});
         cluster.create(Kind::ConfigMap, &json!({"metadata": metadata, "data": data})).await?;
-        Ok(Self { cluster, key, record })
+        Ok(Self { cluster, key, record, is_resumed: false })
     }
 
     pub(super) fn record(&self) -> &Record {
         &self.record
+    }
+
+    /// Returns the checkpoint, if an earlier run began the move.
+    pub(super) fn resumed(&self) -> Option<u64> {
+        self.is_resumed.then_some(self.record.checkpoint)
     }
 
     /// Takes steps until one must wait, or none is left.

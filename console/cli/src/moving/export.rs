@@ -71,8 +71,8 @@ pub(super) async fn run(settings: &Settings, asked: &ExportArguments) -> anyhow:
             "exporting the snapshot of {}",
             text(&current.observe().await?.snapshot["status"]["takenAt"])
         );
-        let (size, resumed) = (shell.numbers(&["geometry", STAGING]).await?.0, current.record().checkpoint);
-        if resumed == 0 {
+        let (size, resumed) = (shell.numbers(&["geometry", STAGING]).await?.0, current.resumed());
+        if resumed.unwrap_or(0) == 0 {
             // A server of a killed run may still have the former file open.
             earlier.filter(|it| *it == partial).map(fs::remove_file).transpose()?;
             File::options().write(true).create_new(true).mode(0o600).open(&partial)?;

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -125,6 +125,16 @@ impl Image {
         read_head(copy.as_file())
     }
 
+    /// Returns the sector size of a raw device, and the usual one for an image.
+    pub(super) fn sector_size(&self) -> anyhow::Result<u64> {
+        let metadata = self.file.metadata()?;
+        if metadata.is_file() || self.format != ImageFormat::Raw {
+            return Ok(512);
+        }
+        let (major, minor) = (libc::major(metadata.rdev()), libc::minor(metadata.rdev()));
+        logical_block_size(Path::new(&format!("/sys/dev/block/{major}:{minor}")))
+    }
+
     pub(super) fn check_unchanged(&self) -> anyhow::Result<()> {
         let is_same = fs::metadata(&self.path)?.modified()? == self.modified;
         ensure!(
@@ -192,6 +202,12 @@ fn check_qcow2(path: &Path, head: &Head) -> anyhow::Result<u64> {
         String::from_utf8_lossy(&checked.stderr).lines().next().unwrap_or_default()
     );
     Ok(head.big_endian(24..32) / 512 * 512)
+}
+
+/// Reads the sector size from a device's folder in sysfs. That of a partition is inside its disk's.
+pub(super) fn logical_block_size(device: &Path) -> anyhow::Result<u64> {
+    let read = |disk| fs::read_to_string(device.join(disk).join("queue/logical_block_size"));
+    Ok(read(".").or_else(|_| read(".."))?.trim().parse()?)
 }
 
 fn read_head(file: &File) -> anyhow::Result<Head> {

@@ -49,9 +49,9 @@ pub(crate) struct ImportArguments {
     /// Format of the image [default: by its content]
     #[arg(long, value_enum)]
     format: Option<ImageFormat>,
-    /// Sector size of a source with an MBR partition table, which does not record it
-    #[arg(long, value_name = "BYTES", default_value = "512", value_parser = ["512", "4096"])]
-    sector_size: String,
+    /// Sector size of a source with an MBR partition table [default: that of a device, else 512]
+    #[arg(long, value_name = "BYTES", value_parser = ["512", "4096"])]
+    sector_size: Option<String>,
     #[command(flatten)]
     flags: MoveArguments,
 }
@@ -71,6 +71,10 @@ pub(super) async fn run(settings: &Settings, asked: &ImportArguments) -> anyhow:
     let image =
         Image::open(file, asked.format).with_context(|| format!("cannot import {}", file.display()))?;
     let (head, cluster) = (image.head()?, connect.await?);
+    let sector = match &asked.sector_size {
+        Some(given) => given.parse()?,
+        None => image.sector_size().context("cannot read the device's sector size: give --sector-size")?,
+    };
     let fs_type = head.file_system().map(|found| found.0);
     let mode = asked.volume_mode.as_deref().unwrap_or(if fs_type.is_some() { "Filesystem" } else { "Block" });
     ensure!(
@@ -90,8 +94,8 @@ pub(super) async fn run(settings: &Settings, asked: &ImportArguments) -> anyhow:
     let plan = async || asked.plan(&cluster, mode, &format_bytes(size)).await;
     let mut current = flags.open(&cluster, &subject, command, plan).await?;
     let copy = async |shell: &Shell, current: &mut Move<'_>| {
-        head.check_sectors(asked.sector_size.parse()?, shell.numbers(&["geometry", STAGING]).await?.1)?;
-        let resumed = current.record().checkpoint;
+        head.check_sectors(sector, shell.numbers(&["geometry", STAGING]).await?.1)?;
+        let resumed = current.resumed();
         let transfer = Transfer { shell, from: LOCAL, to: STAGING, image: Some(&image), resumed };
         transfer
             .blocks(image.size, CHUNK_BYTES, async |at| current.save(|it| it.checkpoint = at).await)

@@ -2,6 +2,8 @@
 
 use anyhow::{Context as _, ensure};
 use basalt_crds::format_bytes;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use kube::api::{Api, ListParams};
 use serde_json::{Value, json};
 
 use super::apiserver::Apiserver;
@@ -51,6 +53,12 @@ pub(super) async fn run(settings: &Settings, asked: &MigrateArguments) -> anyhow
     if flags.cancel {
         return flags.undo(Move::find(&cluster, &subject).await?).await;
     }
+    if asked.size.is_some() || asked.access_mode.is_some() {
+        let api = Api::<StatefulSet>::namespaced(cluster.kubernetes.client.clone(), namespace);
+        for set in cluster.kubernetes.ask("list statefulsets", api.list(&ListParams::default())).await? {
+            asked.check_templates(&json!(set))?;
+        }
+    }
     let given = [
         ("class", asked.class.clone()),
         ("size", asked.size.map(format_bytes)),
@@ -77,7 +85,7 @@ pub(super) async fn run(settings: &Settings, asked: &MigrateArguments) -> anyhow
 }
 
 async fn copy(shell: &Shell, current: &mut Move<'_>) -> anyhow::Result<()> {
-    let (resumed, is_block) = (current.record().checkpoint, current.record().copies_blocks());
+    let (resumed, is_block) = (current.resumed(), current.record().copies_blocks());
     let transfer = Transfer { shell, from: SOURCE, to: STAGING, image: None, resumed };
     let checkpoint = async |at| current.save(|record| record.checkpoint = at).await;
     if !is_block {
@@ -130,9 +138,30 @@ impl MigrateArguments {
             claim_uid: text(&metadata["uid"]).to_owned(),
             spec: private,
             reclaim_policy: text(&persistent["spec"][POLICY]).to_owned(),
+            node: self.flags.node.clone().filter(|_| persistent["spec"]["hostPath"].is_object()),
         };
         let manifest = json!({"metadata": kept, "spec": sized(requested)});
         Ok((sized(larger), Goal::Claim { manifest, source: Some(source) }))
+    }
+
+    /// Refuses a StatefulSet that could create the claim again in a form that the copy does not satisfy.
+    pub(super) fn check_templates(&self, set: &Value) -> anyhow::Result<()> {
+        let name = name_of(set);
+        for template in set["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten() {
+            let ordinal = self.claim.1.strip_prefix(&format!("{}-{name}-", name_of(template)));
+            if ordinal.is_none_or(|it| it.parse::<u32>().is_err()) {
+                continue;
+            }
+            let spec = &template["spec"];
+            let requested = quantity(text(&spec["resources"]["requests"]["storage"]))?;
+            ensure!(
+                self.size.is_none_or(|size| size >= requested)
+                    && self.access_mode.iter().all(|mode| spec["accessModes"] == json!([mode])),
+                "StatefulSet {name} asks for a larger size or other access modes, so its pod could get an \
+                 empty volume: delete the set with --cascade=orphan, and apply it with the new values later"
+            );
+        }
+        Ok(())
     }
 
     fn report(&self, seen: &Observed) -> Report {

@@ -18,7 +18,7 @@ mod steps;
 mod tests;
 mod worker;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use basalt_model::RunningTime;
 use serde_json::{Value, json};
 
@@ -165,7 +165,11 @@ impl MoveArguments {
         let mut found = found.context("there is no such unfinished run, and so nothing to cancel")?;
         found.cancel().await?;
         self.settle(&mut found, "the run is undone").await?;
+        let way_back = steps::way_back(found.record(), &found.observe().await?);
         let command = found.end().await?.command;
+        if let Some(way_back) = way_back {
+            bail!("`{command}` is cancelled, but could not give the source back.\n{way_back}");
+        }
         Ok((json!({"cancelled": command}), format!("`{command}` is cancelled")))
     }
 

@@ -47,6 +47,17 @@ pub(super) struct Source {
     /// Spec of the private claim, which names the PersistentVolume.
     pub(super) spec: Value,
     pub(super) reclaim_policy: String,
+    /// Node that was given for a hostPath, which is another folder on each node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) node: Option<String>,
+}
+
+impl Source {
+    pub(super) fn check_node(&self, given: Option<&str>) -> anyhow::Result<()> {
+        let Some(node) = self.node.as_deref() else { return Ok(()) };
+        ensure!(given == Some(node), "the copy began with the hostPath of {node}: give --node {node}");
+        Ok(())
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -102,6 +102,18 @@ pub(super) fn in_use(users: &[String]) -> String {
     )
 }
 
+/// Returns the way back to a source that a finished cancellation had no claim to give back to.
+pub(super) fn way_back(record: &Record, seen: &Observed) -> Option<String> {
+    let (name, change) = (name_of(&seen.source), json!({"spec": {"claimRef": null}}));
+    is_fenced(record, seen).then(|| {
+        format!(
+            "The claim was deleted meanwhile, and its data is only in PersistentVolume {name}.\n\
+             Stop the workload, delete any new claim of that name, create it with `volumeName: {name}`, \
+             and run:\n  kubectl patch pv {name} -p '{change}'"
+        )
+    })
+}
+
 fn prepare(record: &Record, seen: &Observed) -> Flow {
     remove(Kind::Pod, &seen.worker)?;
     let (mut staging, name) = (record.staging.clone(), &record.name);

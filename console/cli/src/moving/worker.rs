@@ -47,6 +47,7 @@ impl<'a> Worker<'a> {
             Some(source) => cluster.get(Kind::PersistentVolume, text(&source.spec["volumeName"])).await?,
             None => Value::Null,
         };
+        record.source().map_or(Ok(()), |source| source.check_node(flags.node.as_deref()))?;
         let is_placed = flags.node.is_some() || source["spec"]["nodeAffinity"].is_object();
         ensure!(
             is_placed || source["spec"]["hostPath"].is_null(),

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::moving::copy::{LOCAL, Transfer};
-use crate::moving::image::{Image, ImageFormat};
+use crate::moving::image::{Image, ImageFormat, logical_block_size};
 use crate::moving::shell::{SOCKET_VARIABLE, Shell, TOKEN_VARIABLE};
 
 const MIB: u64 = 1 << 20;
@@ -31,7 +31,7 @@ async fn an_interrupted_import_follows_its_changed_source_and_is_exported_again(
     );
     let image = Image::open(&folder.path().join("a,b:c"), None).unwrap();
     assert!(image.head().unwrap().has(8_191, b"\xcd"));
-    let first = Transfer { shell: &shell, from: LOCAL, to: "volume", image: Some(&image), resumed: 0 };
+    let first = Transfer { shell: &shell, from: LOCAL, to: "volume", image: Some(&image), resumed: None };
     let killed = first.blocks(image.size, MIB, async |_| anyhow::bail!("killed")).await;
     assert_eq!(killed.unwrap_err().to_string(), "killed");
     sh(folder.path(), "qemu-io -c 'write -z 0 64k' './a,b:c'");
@@ -41,7 +41,7 @@ async fn an_interrupted_import_follows_its_changed_source_and_is_exported_again(
         checkpoints.push(at / MIB);
         Ok(())
     };
-    Transfer { resumed: MIB, ..first }.blocks(image.size, MIB, note).await.unwrap();
+    Transfer { resumed: Some(MIB), ..first }.blocks(image.size, MIB, note).await.unwrap();
     assert_eq!(checkpoints, [2, 3]);
 
     let shared = tempfile::tempdir().unwrap();
@@ -64,7 +64,7 @@ async fn a_difference_a_silent_end_and_a_foreign_worker_are_errors() {
     let silent = Shell { program: "true", words: Vec::new(), token: String::new(), socket: None };
     let older = Shell { program: "env", words: shell.words.clone(), token: "older".to_owned(), socket: None };
     for (shell, expected) in [(&shell, "differs"), (&silent, "did not complete"), (&older, "taken over")] {
-        let transfer = Transfer { shell, from: "from", to: "to", image: None, resumed: 0 };
+        let transfer = Transfer { shell, from: "from", to: "to", image: None, resumed: None };
         let error = transfer.blocks(MIB, MIB, async |_| Ok(())).await.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
@@ -76,7 +76,7 @@ async fn files_keep_their_metadata_and_each_loss_is_found_and_repaired() {
         "mkdir from to; cd from; echo data >file; ln file link; ln -s /absent symlink; mkfifo pipe
          truncate -s 4M sparse; setfacl -m u:77:r file; setfattr -n user.a -v b file",
     );
-    let first = Transfer { shell: &shell, from: "from", to: "to", image: None, resumed: 0 };
+    let first = Transfer { shell: &shell, from: "from", to: "to", image: None, resumed: None };
     first.files(async |_| Ok(())).await.unwrap();
     for damage in [
         "echo atad >file; touch -r ../from/file file",
@@ -93,7 +93,7 @@ async fn files_keep_their_metadata_and_each_loss_is_found_and_repaired() {
             Ok(())
         };
         assert!(first.files(spoil).await.expect_err(damage).to_string().contains("differs"));
-        Transfer { resumed: 1, ..first }.files(async |_| Ok(())).await.expect(damage);
+        Transfer { resumed: Some(1), ..first }.files(async |_| Ok(())).await.expect(damage);
     }
 }
 
@@ -121,4 +121,30 @@ fn images_that_name_other_files_or_are_no_whole_disks_are_refused() {
         assert!(error.contains(expected), "{name}: {error}");
     }
     assert!(Image::open(&folder.path().join("backed"), Some(ImageFormat::Raw)).is_ok());
+}
+
+#[tokio::test]
+async fn the_half_written_chunk_at_the_checkpoint_is_rewritten() {
+    let (folder, shell) = worker("echo stale >to; truncate -s 1M from to");
+    let transfer = Transfer { shell: &shell, from: "from", to: "to", image: None, resumed: Some(0) };
+    transfer.blocks(MIB, MIB, async |_| Ok(())).await.unwrap();
+    sh(folder.path(), "cmp from to");
+}
+
+#[tokio::test]
+async fn a_source_without_files_is_refused_and_the_copy_is_kept() {
+    let (folder, shell) = worker("mkdir -p from/lost+found to; touch to/file");
+    let transfer = Transfer { shell: &shell, from: "from", to: "to", image: None, resumed: Some(1) };
+    assert!(transfer.files(async |_| Ok(())).await.unwrap_err().to_string().contains("no files"));
+    assert!(folder.path().join("to/file").exists());
+}
+
+#[test]
+fn a_disk_and_its_partition_have_the_sector_size_that_sysfs_shows() {
+    let (folder, _) = worker(
+        "mkdir -p sda/queue sda/sda1; echo 4096 >sda/queue/logical_block_size
+         ln -s sda 8:0; ln -s sda/sda1 8:1",
+    );
+    let sizes = ["8:0", "8:1", "8:2"].map(|device| logical_block_size(&folder.path().join(device)).ok());
+    assert_eq!(sizes, [Some(4_096), Some(4_096), None]);
 }

@@ -12,7 +12,7 @@ use crate::moving::driver::{Cluster as _, Move};
 use crate::moving::migrate::MigrateArguments;
 use crate::moving::record::{Goal, Phase, Record};
 use crate::moving::steps::Kind::{self, PersistentVolume, PersistentVolumeClaim, Volume};
-use crate::moving::steps::POLICY;
+use crate::moving::steps::{POLICY, way_back};
 use crate::wait::Poll;
 
 const SUBJECT: &str = "claim shop/db";
@@ -230,4 +230,49 @@ fn records_of_version_1_are_found_and_read() {
         assert_eq!(json!(find(&model).unwrap().record()), stored);
     }
     assert!(Record::parse(r#"{"version": 2}"#).unwrap_err().to_string().contains("newer plugin"));
+}
+
+#[test]
+fn a_cancellation_names_the_source_if_its_claim_is_gone() {
+    for (is_deleted, template) in [(false, None), (true, None), (true, Some(claim("Filesystem")))] {
+        let model = Model::default();
+        let mut current = block_on(Move::begin(&model, SUBJECT, migration(&model))).unwrap();
+        settle(&mut current).unwrap();
+        model.template.replace(template);
+        if is_deleted {
+            block_on(model.delete(PersistentVolumeClaim, &claim("Filesystem"))).unwrap();
+        }
+        block_on(current.cancel()).unwrap();
+        settle(&mut current).unwrap();
+        let words = way_back(current.record(), &block_on(current.observe()).unwrap());
+        assert_eq!(words.map(|it| it.contains(SOURCE)), is_deleted.then_some(true));
+        assert_eq!(model.data.borrow()[SOURCE], "whole");
+    }
+}
+
+#[test]
+fn only_a_host_path_must_resume_on_its_node() {
+    let asked = Line::parse_from(["migrate", "shop/db", "--class=new", "--node=a"]).migrate;
+    for (kind, expected) in [("hostPath", [true, false, false]), ("csi", [true; 3])] {
+        let persistent = json!({"spec": {kind: {}, "capacity": {"storage": "1Gi"}}});
+        let record = of_blocks(asked.plan(&claim("Filesystem"), &persistent).unwrap().1);
+        let stored = Record::parse(&json!(record).to_string()).unwrap();
+        let source = stored.source().unwrap();
+        assert_eq!([Some("a"), Some("b"), None].map(|node| source.check_node(node).is_ok()), expected);
+    }
+}
+
+#[test]
+fn a_stateful_set_whose_claim_would_not_get_the_copy_is_refused() {
+    let set = json!({"metadata": {"name": "web"}, "spec": {"volumeClaimTemplates": [claim("Filesystem")]}});
+    for (name, flag, is_allowed) in [
+        ("shop/db-web-0", "--size=512Mi", false),
+        ("shop/db-web-0", "--size=1Gi", true),
+        ("shop/db-web-0", "--access-mode=ReadWriteOncePod", false),
+        ("shop/db-web-0", "--access-mode=ReadWriteOnce", true),
+        ("shop/db-web-other-0", "--size=512Mi", true),
+    ] {
+        let asked = Line::parse_from(["migrate", name, "--class=new", flag]).migrate;
+        assert_eq!(asked.check_templates(&set).is_ok(), is_allowed, "{name} {flag}");
+    }
 }
