@@ -11,7 +11,7 @@ use basalt_crds::backup::BackupPhase;
 use basalt_crds::backup_target::v2::BackupTarget;
 
 use super::backups::{id_of, needs_plan, readiness, was_complete};
-use super::targets::run;
+use super::targets::{is_ready, run};
 use super::verification::has_damage;
 use super::{Action, Memory, Pass, Problem, is_deleted, name, uid};
 
@@ -45,7 +45,7 @@ impl Pass<'_> {
                 let task = Task::Describe { id: id_of(backup)? };
                 return run(target, self.any_node(memory).ok()?, job.to_owned(), task).ok();
             }
-            if let Some(write) = self.correction(backup, memory) {
+            if let Some(write) = self.correction(target, backup, memory) {
                 memory.audit.was_wrong = true;
                 return Some(write);
             }
@@ -60,7 +60,7 @@ impl Pass<'_> {
     }
 
     /// Returns the write of the store's verdict. Any other failure proves nothing about its content.
-    fn correction(&self, backup: &Arc<Backup>, memory: &Memory) -> Option<Action> {
+    fn correction(&self, target: &BackupTarget, backup: &Arc<Backup>, memory: &Memory) -> Option<Action> {
         let status = backup.status.clone()?;
         let (phase, state) = match &memory.outcome {
             Some(Outcome::Backup(_)) => (BackupPhase::Ready, readiness(&status, memory)),
@@ -69,9 +69,15 @@ impl Pass<'_> {
                     objects back, or delete this Backup";
                 (BackupPhase::Failed, Problem::new(Problem::NOT_FOUND, message))
             }
-            _ => (BackupPhase::Failed, memory.problem.clone().filter(|it| it.reason == Problem::DAMAGED)?),
+            _ if memory.has(Problem::DAMAGED) => (BackupPhase::Failed, memory.problem.clone()?),
+            _ if !is_ready(target) && status.conditions.iter().any(|it| it.reason == "Ready") => {
+                let message = "it was complete, but may be gone: its BackupTarget cannot be read";
+                (BackupPhase::Ready, Problem::new("Ready", message))
+            }
+            _ => return None,
         };
-        let is_known = status.conditions.iter().any(|ready| ready.reason == state.reason);
+        let said = status.conditions.iter().find(|it| it.reason == state.reason);
+        let is_known = said.is_some_and(|it| it.reason != "Ready" || it.message == state.message);
         if is_known { None } else { self.report(backup, status, phase, state) }
     }
 }

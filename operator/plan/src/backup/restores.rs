@@ -18,6 +18,7 @@ use basalt_model::{
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
+use super::backups::id_of;
 use super::targets::{check_key, run};
 use super::{
     Action, CONSENT_ANNOTATION, Change, Memory, NEWER_BACKUP_UNAVAILABLE, Object, Pass, Problem, annotate,
@@ -410,8 +411,23 @@ impl<'a> Fetch<'a> {
         run(self.pass.target(&self.spec.target)?, self.pass.any_node(self.memory)?, job, task)
     }
 
+    /// Returns the name of a Backup of this cluster that a promotion has yet to fetch.
+    fn awaited_backup(&self) -> Option<&'a str> {
+        let held = self.status.backup_id.as_ref().filter(|_| self.status.phase == RestorePhase::Promoting)?;
+        let held: BackupId = held.parse().ok()?;
+        let newer = self.pass.complete_backups(&self.spec.target).find(|it| {
+            let taken = it.status.as_ref().and_then(|status| status.taken_at.as_ref());
+            id_of(it).is_some_and(|id| id.history == held.history && id != held)
+                && taken.is_some_and(|at| at.0.as_millisecond() > self.status.taken_at_millis)
+        });
+        newer.map(|it| name(&it.metadata))
+    }
+
     /// Goes on after the store had nothing newer than the complete import.
     fn rest(&mut self, was_listed: bool) {
+        if was_listed && let Some(newer) = self.awaited_backup() {
+            return self.refuse(Problem::new(Problem::NOT_FOUND, format!("the store lacks Backup {newer}")));
+        }
         self.memory.succeed(self.now);
         // The answer is kept until the stored status shows its consequence.
         if self.status.fetching.take().is_some() {
@@ -509,6 +525,7 @@ impl<'a> Fetch<'a> {
             self.status.reason == NEWER_BACKUP_UNAVAILABLE && self.memory.search.found.is_none();
         let is_repair = self.status.fetching == self.status.backup_id;
         let is_behind = was_waiting
+            || self.awaited_backup().is_some()
             || self.memory.search.has_unreadable.unwrap_or(self.had_unreadable())
             || (self.status.fetching.is_some() && !is_repair);
         if is_behind && annotation(&self.object.metadata, CONSENT_ANNOTATION) != Some("true") {

@@ -20,6 +20,12 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause between two probes that write to a bucket. Each leaves a delete marker if the bucket has versions.
 const WRITE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
+/// Returns true if the last probe of a target has succeeded.
+pub(super) fn is_ready(target: &BackupTarget) -> bool {
+    let mut conditions = target.status.iter().flat_map(|status| &status.conditions);
+    conditions.any(|it| it.type_ == READY && it.status == Status::True.as_str())
+}
+
 impl<'a> Pass<'a> {
     pub(super) fn targets(&mut self) {
         for target in self.view.targets {

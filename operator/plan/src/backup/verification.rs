@@ -15,7 +15,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
 
 use super::backups::{id_of, was_complete};
-use super::targets::run;
+use super::targets::{is_ready, run};
 use super::{Action, Change, Memory, Object, Pass, Problem, annotate, annotation, is_deleted, name, uid};
 use crate::draft::READY;
 use crate::events;
@@ -78,7 +78,7 @@ impl<'a> Pass<'a> {
         let damaged = damaged_histories(target);
         let is_unproven = |it: &BackupStatus| it.phase == Some(BackupPhase::Ready) && result(it).is_none();
         !damaged.is_empty()
-            && self.complete_backups(target).any(|backup| {
+            && self.complete_backups(name(&target.metadata)).any(|backup| {
                 backup.status.as_ref().is_some_and(is_unproven)
                     && id_of(backup).is_some_and(|id| damaged.contains(&id.history))
             })
@@ -87,8 +87,10 @@ impl<'a> Pass<'a> {
     /// Returns the write that notes whether a history's newest verified backup is damaged, unless the target
     /// says so. Histories without Backups are forgotten.
     fn note_damage(&self, target: &Arc<BackupTarget>, history: VolumeId) -> Option<Action> {
-        let all =
-            || self.complete_backups(target).filter_map(|it| Some((id_of(it)?.history, it.status.as_ref()?)));
+        let all = || {
+            self.complete_backups(name(&target.metadata))
+                .filter_map(|it| Some((id_of(it)?.history, it.status.as_ref()?)))
+        };
         let judged = all().filter(|(its, status)| *its == history && is_intact(status).is_some());
         let (_, newest) = judged.max_by_key(|(_, status)| status.taken_at.as_ref().map(|time| time.0))?;
         let old = damaged_histories(target);
@@ -114,10 +116,7 @@ impl<'a> Pass<'a> {
         if let Some(outcome) = memory.outcome.take() {
             memory.verdict = Verdict::from_outcome(&outcome);
         }
-        let mut conditions = target.status.iter().flat_map(|status| &status.conditions);
-        if memory.has(Problem::NO_MOVER)
-            || !conditions.any(|it| it.type_ == READY && it.status == Status::True.as_str())
-        {
+        if memory.has(Problem::NO_MOVER) || !is_ready(target) {
             // An outage of the store or the node is no reason to give a history up.
             memory.failures = memory.failures.min(FAILURES_MAX - 1);
         }
@@ -128,7 +127,7 @@ impl<'a> Pass<'a> {
             return run(target, self.any_node(memory).ok()?, job, Task::Verify { history }).ok();
         }
         let intact = format!("all of its data was read in the verification of {began}");
-        let write = self.complete_backups(target).find_map(|backup| {
+        let write = self.complete_backups(name(&target.metadata)).find_map(|backup| {
             let id = id_of(backup).filter(|id| id.history == history)?;
             match &memory.verdict {
                 Some(verdict) => match verdict.of(id.backup)? {
@@ -168,16 +167,17 @@ impl<'a> Pass<'a> {
 
     /// Returns the write that turns a round to the history after `done`, or ends it.
     fn advance(&self, target: &Arc<BackupTarget>, began: Timestamp, done: Option<VolumeId>) -> Action {
-        let histories = self.complete_backups(target).filter_map(|backup| Some(id_of(backup)?.history));
+        let histories =
+            self.complete_backups(name(&target.metadata)).filter_map(|backup| Some(id_of(backup)?.history));
         let next = histories.filter(|history| Some(*history) > done).min();
         let round = format!("{began:.0}{}", next.map(|next| format!(" {next}")).unwrap_or_default());
         let change = annotate(&target.metadata, ROUND_ANNOTATION, round);
         Action::Write(Object::Target(Arc::clone(target)), change, Vec::new())
     }
 
-    fn complete_backups(&self, target: &BackupTarget) -> impl Iterator<Item = &'a Arc<Backup>> {
+    pub(super) fn complete_backups(&self, target: &str) -> impl Iterator<Item = &'a Arc<Backup>> {
         self.view.backups.iter().filter(move |it| {
-            it.spec.target == name(&target.metadata)
+            it.spec.target == target
                 && !is_deleted(&it.metadata)
                 && it.status.as_ref().is_some_and(was_complete)
         })

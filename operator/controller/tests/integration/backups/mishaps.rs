@@ -76,6 +76,39 @@ fn a_promotion_gives_up_a_newer_backup_only_with_consent() {
 }
 
 #[test]
+fn a_promotion_waits_for_a_backup_that_only_the_cluster_knows() {
+    for (is_store_down, consents) in [(true, true), (true, false), (false, true), (false, false)] {
+        let mut rig = Rig::new();
+        let [first, second] = ["first", "second"].map(|name| rig.back_up(name));
+        let unseen = rig.store.split_off(1);
+        rig.restore(first, true);
+        rig.fetches(first);
+        rig.is_store_down = is_store_down;
+        rig.edit("copy")["restore"]["standby"] = json!(false);
+        rig.reaches("copy", "NewerBackupUnavailable");
+        if consents {
+            let metadata = &mut rig.objects.get_mut("copy").unwrap()["metadata"];
+            metadata["annotations"]["basalt.storage/accept-older-data"] = json!("true");
+        } else {
+            rig.is_store_down = false;
+            rig.store.extend(unseen);
+        }
+        assert_eq!(rig.content().0, if consents { first } else { second });
+    }
+}
+
+#[test]
+fn a_backup_promises_no_restore_while_its_target_is_down() {
+    let mut rig = Rig::new();
+    rig.back_up("a");
+    for is_down in [true, false] {
+        rig.is_store_down = is_down;
+        rig.until(|rig| rig.status("a").to_string().contains("can be restored") != is_down);
+        assert_eq!(rig.status("a")["phase"], "Ready");
+    }
+}
+
+#[test]
 fn a_fetch_that_outlasts_its_backup_keeps_its_import_unless_that_may_have_a_twin() {
     for (restores, crashes, is_kept) in [(0, 0, true), (0, 1, true), (1, 0, true), (1, 1, false)] {
         let mut rig = Rig::new();
