@@ -76,7 +76,8 @@ fn a_machine_of_karpenter_expires(rig: &Rig) {
     rig.apply(&[json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": "nodeclaims.karpenter.sh"},
         "spec": {"group": "karpenter.sh", "scope": "Cluster", "names": {"kind": "NodeClaim", "plural": "nodeclaims"},
-            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]}})]);
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema,
+                "subresources": {"status": {}}}]}})]);
     rig.kubectl(&["label", "node/node-2", "karpenter.sh/nodepool=disks"], "");
     rig.kubectl(&["wait", "--for=condition=Established", "crd/nodeclaims.karpenter.sh"], "");
     rig.apply(&[json!({"apiVersion": "karpenter.sh/v1", "kind": "NodeClaim", "metadata": {"name": "a"},
