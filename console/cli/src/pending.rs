@@ -107,13 +107,27 @@ impl Pending {
         }
         let (cluster, nodes) = (client.cluster_status().await?.cluster, client.nodes().all().await?.items);
         let records = Some(Records { cluster, nodes: &nodes, ..Records::default() });
+        let sources = if kind == "Snapshot" { pending_volumes(settings).await } else { Vec::new() };
         let explain = |object: &Object| {
-            let mut findings = Observed { records, objects: vec![object], ..Observed::now() }.unfolded();
+            let objects = sources.iter().filter(|it| it.name == object.volume).chain([object]).collect();
+            let mut findings = Observed { records, objects, ..Observed::now() }.unfolded();
             findings.retain(|finding| finding.concerns(&object.noun, &object.name));
             (object.clone(), findings)
         };
         Ok(Self { objects: pending.into_iter().map(explain).collect(), standbys })
     }
+}
+
+/// Reads the Volumes for which a Snapshot may wait.
+async fn pending_volumes(settings: &Settings) -> Vec<Object> {
+    let read = settings.read_optional("Volume objects", async |kubernetes| {
+        let mut all = Vec::new();
+        let mut add = |object| all.push(Object::of("Volume", &json!(object)));
+        problems::visit(kubernetes, ("Volume", "volumes"), &mut add).await?;
+        all.retain(|it| it.phase == "Pending");
+        Ok(all)
+    });
+    read.await
 }
 
 fn why(findings: &[Finding]) -> &str {

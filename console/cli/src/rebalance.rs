@@ -193,6 +193,7 @@ fn print_plan(plan: &RebalancePlan, asked: &RebalanceArguments) {
     print_line("");
     print_table(&moves, "no allowed move would make the cluster more even");
     if plan.moves.is_empty() {
+        print_line("clones, their origins and replicas that are tied to a node stay in their pools");
         return;
     }
     let data = total(plan.moves.iter());

@@ -72,11 +72,13 @@ pub(crate) fn add(observed: &Observed<'_>, all: &mut Vec<Finding>) {
     // A snapshot or backup of a volume that is not created waits for the same thing.
     let volumes = found.iter().filter(|(it, _)| it.noun == "volume" && !pass.recorded.contains(&it.key()));
     let absent: HashMap<_, _> =
-        volumes.filter_map(|(it, own)| Some((it.name.clone(), own.first()?.id()))).collect();
+        volumes.filter_map(|(it, own)| Some((it.name.clone(), own.first()?.clone()))).collect();
     for (object, own) in &mut found {
         let Some(cause) = absent.get(&object.volume) else { continue };
         for finding in own.iter_mut().filter(|it| matches!(&*it.reason, "NotFound" | "SourceNotFound")) {
-            finding.causes.insert(cause.clone());
+            finding.causes.insert(cause.id());
+            finding.message =
+                format!("{}: volume {} is not created yet ({})", finding.reason, object.volume, cause.reason);
         }
     }
     // Only an object knows since when its change or deletion has waited.
@@ -109,6 +111,7 @@ impl Pass<'_> {
             }
         }
         all.extend(self.references.wrong_target(object));
+        all.extend(self.references.unreachable_store(object));
         let is_failure = |finding: &Finding| finding.severity != Severity::Progress;
         if !all.iter().any(|it| is_failure(it) && it.reason != "RunFailed") && !self.is_made_up(object) {
             all.extend(self.lateness(object).or_else(|| self.lost_record(object)));
@@ -138,7 +141,7 @@ impl Pass<'_> {
         let mut said = self.said.get(&object.key()).into_iter().flatten();
         // A pool with only thick volumes may be full without harm.
         (kind == "PoolsHaveRoom" && reason.ends_with("Full"))
-            || (is_mirror && is_stale)
+            || (is_stale && (is_mirror || reason == "NodeNotConnected"))
             || said.any(|finding| is_derived || finding.reason == *reason)
     }
 

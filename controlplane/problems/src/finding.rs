@@ -82,7 +82,7 @@ pub struct Finding {
     pub reason: String,
     /// Origin.
     pub source: Source,
-    /// Findings that this one causes, the worst first.
+    /// Findings that this one causes: those of volumes, then the others, each with the worst first.
     pub affects: Vec<Finding>,
     /// Ids of the findings that explain this one, if they exist.
     pub(crate) causes: BTreeSet<String>,

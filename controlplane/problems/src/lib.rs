@@ -142,7 +142,10 @@ fn fold(all: Vec<Finding>) -> Vec<Finding> {
         }
         entries.extend(causes.is_empty().then_some(effect));
     }
-    entries.iter_mut().for_each(|entry| entry.affects.sort());
+    for entry in &mut entries {
+        entry.affects.sort();
+        entry.affects.sort_by_key(|effect| effect.object().0 != "volume");
+    }
     entries.sort();
     entries
 }

@@ -40,6 +40,16 @@ impl<'a> References<'a> {
         Some(finding)
     }
 
+    /// Finds a complete backup whose store is out of reach. It stays ready, because the data may be there.
+    pub(crate) fn unreachable_store(&self, object: &Object) -> Option<Finding> {
+        let name = Some(&*object.target).filter(|_| object.noun == "backup" && object.phase == "Ready")?;
+        let outage =
+            self.targets.as_ref()?.get(name)?.unmet.iter().find(|it| it.reason == "StoreUnavailable")?;
+        Some(
+            object.finding(&outage.reason, &format!("a restore may wait until BackupTarget {name} is ready")),
+        )
+    }
+
     /// Finds a volume that lacks a pool because of its topology, which more room would not change.
     pub(crate) fn wrong_topology(&self, object: &Object, reason: &str) -> Option<Finding> {
         if !matches!(reason, "NoRoom" | "WaitingForPool") || self.nodes.is_empty() {

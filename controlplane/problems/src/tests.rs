@@ -257,6 +257,36 @@ fn a_mistyped_name_is_the_cause() {
 }
 
 #[test]
+fn a_snapshot_of_a_pending_volume_names_the_cause() {
+    let world = World::new().with("Volume", "v", &json!({}), &unmet("Synced", "NoRoom"));
+    let world = world.with("Snapshot", "of-v", &json!({"volume": "v"}), &unmet("Synced", "NotFound"));
+    assert_eq!(world.findings()[0].affects[0].message, "NotFound: volume v is not created yet (NoRoom)");
+}
+
+#[test]
+fn an_unavailable_store_affects_its_ready_backups() {
+    World::new()
+        .with("Backup", "b", &json!({"target": "t"}), &json!({"phase": "Ready"}))
+        .with("BackupTarget", "t", &json!({}), &unmet("Ready", "StoreUnavailable"))
+        .has(&["warning backuptarget t: StoreUnavailable > backup b"]);
+}
+
+#[test]
+fn the_control_plane_knows_connections_better_than_a_stopped_operator() {
+    let mut world = World::new().with("StorageNode", "n1", &json!({}), &unmet("Synced", "NodeNotConnected"));
+    world.lease = Lease::of(&json!({"spec": {"renewTime": START, "leaseDurationSeconds": 30}}));
+    world.at(2).has(&["critical operator: OperatorDown"]);
+}
+
+#[test]
+fn volumes_are_the_first_effects() {
+    let cause = Finding::new("node n1", "R", "");
+    let effect = |subject| Finding::new(subject, "R", "").because([cause.id()]);
+    let entries = fold(vec![effect("snapshot a"), effect("volume z"), cause.clone()]);
+    assert_eq!(entries[0].affects[0].subject, "volume z");
+}
+
+#[test]
 fn work_without_an_answer_becomes_stuck_or_belongs_to_the_operator() {
     let world = World::new().with("Volume", "v", &json!({}), &Value::Null);
     let mut world =

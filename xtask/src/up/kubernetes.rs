@@ -11,6 +11,8 @@ use super::examples::Example;
 use crate::progress::Progress;
 use crate::workspace;
 
+const SIZE_POLICY: &str = "deploy/helm/basalt/templates/size-policy.yaml";
+
 /// Command of kubectl with a kubeconfig.
 #[derive(Clone, Debug)]
 pub(super) struct Kubectl {
@@ -115,6 +117,12 @@ impl Kubectl {
         Ok(())
     }
 
+    /// Installs the chart's warning for a size without a unit. Its template is plain YAML.
+    pub(super) fn install_size_policy(&self) -> Result<()> {
+        let file = workspace::root().join(SIZE_POLICY).display().to_string();
+        self.run(&["apply", "--server-side", "--force-conflicts", "--filename", &file], None).map(drop)
+    }
+
     /// Creates the examples that do not exist. Existing objects are their user's and stay as they are.
     pub(super) fn create_missing(&self, examples: &[Example], progress: Progress) -> Result<()> {
         let mut kept = Vec::new();
@@ -179,6 +187,11 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn the_size_policy_needs_no_helm() {
+        assert!(!fs::read_to_string(workspace::root().join(SIZE_POLICY)).unwrap().contains("{{"));
+    }
 
     #[test]
     fn examples_that_exist_are_not_touched() {

@@ -292,7 +292,7 @@ fn start(
     detach: bool,
     progress: Progress,
 ) -> Result<(Plan, Child)> {
-    let mut plan = Plan::default();
+    let (mut plan, owns_apiserver) = (Plan::default(), kubernetes.is_some());
     if let Some(kubernetes) = kubernetes {
         let layout = Layout::prepare(&state.kube(), kubernetes)?;
         plan.processes.extend([layout.etcd(), layout.apiserver()].map(|component| Process {
@@ -308,6 +308,10 @@ fn start(
     progress.say("starting the control plane, the data plane and the apiserver");
     wait::until_ready(state, kubectl, &mut supervisor)?;
     kubectl.install_resources()?;
+    // In an existing cluster, Helm would later refuse a policy that it does not own.
+    if owns_apiserver {
+        kubectl.install_size_policy()?;
+    }
     Ok((plan, supervisor))
 }
 

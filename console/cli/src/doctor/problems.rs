@@ -60,7 +60,8 @@ fn check(entry: &Finding) -> &'static str {
 /// A part of the cluster that is out of service is an error, even while all volumes are served.
 fn severity(entry: &Finding) -> Severity {
     let is_part = matches!(entry.object().0, "cluster" | "member" | "node") && check(entry) == "health";
-    let serves = entry.reason.starts_with("Evacuat") || entry.reason == "CacheOffline";
+    let serves =
+        entry.reason.starts_with("Evacuat") || matches!(&*entry.reason, "CacheOffline" | "DiskNotAdded");
     let is_critical = entry.severity == basalt_problems::Severity::Critical || entry.reason == "ListenFailed";
     if is_critical || (is_part && !serves) { Severity::Error } else { Severity::Warning }
 }

@@ -35,7 +35,10 @@ impl Apiserver {
             "this command runs a pod: name a cluster with KUBECONFIG; without Kubernetes, connect a host to \
              the volume and use qemu-img"
         );
-        let release = settings.release().await?;
+        let release = settings.release_if_installed().await?.context(
+            "this command runs a pod, and needs a cluster with Basalt's Helm chart: choose another \
+             --context, or connect a host to the volume and use qemu-img",
+        )?;
         // A user may take -n for the claim's namespace, where a later run would not find the record.
         ensure!(
             !release.pods(None).await?.is_empty(),

@@ -187,6 +187,8 @@ fn wrong_input_changes_nothing_and_says_why() {
         ("create", id, "name=--all&size=1Gi&replicas=1", "cannot be a name"),
         ("limits", id, "bandwidth=100MB/s", "write 100M"),
         ("create-schedule", id, "name=a&task=Trim&cron=@daily&labels=a!=b", "is not a label"),
+        ("create-schedule", id, "name=a&task=Trim&cron=61+*+*+*+*", "is not a minute"),
+        ("create-schedule", id, "name=a&task=Trim&cron=@daily&zone=Europe/Berln", "is not a time zone"),
         ("hosts", id, "deny=*", "type data to confirm"),
         ("discard", id, "", "type data to confirm"),
         ("delete", id, "", "type data to confirm"),

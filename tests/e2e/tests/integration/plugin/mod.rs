@@ -20,6 +20,7 @@ use self::rig::{NAMESPACE, Rig, address, tls_flags};
 fn a_kubeconfig_is_enough() {
     let mut rig = Rig::start();
     refused(&rig.plugin("status"), "Basalt is not installed in Kubernetes at https://127.0.0.1:");
+    refused(&rig.plugin("export data data.img"), "needs a cluster with Basalt's Helm chart");
     assert_eq!(rig.json("schedules"), json!({"schedules": []}), "there is no CRD yet");
     diagnosis::before_the_installation(&rig);
     rig.install();
