@@ -13,7 +13,7 @@ use uuid::Uuid;
 pub(crate) use self::devices::{Backend, Claim, Device, Devices, Watch};
 pub(crate) use self::label::check_name;
 pub(crate) use self::store::{Store, Volume};
-use super::targets::Targets;
+use super::targets::{Targets, drain};
 
 /// Name and handler of a method of JSON-RPC.
 pub(crate) type Method = (&'static str, fn(&mut Registry, Params) -> Result<Value, Error>);
@@ -107,6 +107,10 @@ impl Registry {
     /// Takes a device away from its targets.
     pub(crate) fn release(&mut self, name: &str) -> Result<(), Error> {
         let device = self.devices.get(name)?;
-        if device.is_served() { self.targets.release(&device.name) } else { Ok(()) }
+        if device.is_served() {
+            self.targets.release(&device.name)?;
+        }
+        // An earlier removal that timed out still has its claim.
+        drain(|| device.is_served())
     }
 }

@@ -108,7 +108,7 @@ impl Dispatcher {
     }
 
     fn load(&mut self, path: &Path) -> anyhow::Result<()> {
-        let calls = parse_config(basalt_input::read_text(path, CONFIG_BYTES_MAX)?.as_bytes())?;
+        let calls = parse_config(&without_comments(basalt_input::read_text(path, CONFIG_BYTES_MAX)?))?;
         // A missing method is reported before any disk is opened.
         calls.iter().try_for_each(|call| find(&call.method).map(drop))?;
         for (call, number) in calls.into_iter().zip(1_u64..) {
@@ -126,6 +126,30 @@ impl Dispatcher {
             }
         }
     }
+}
+
+/// Blanks the comments that SPDK's lib/init/json_config.c allows. Errors keep their lines and columns.
+fn without_comments(text: String) -> Vec<u8> {
+    let (mut bytes, mut at, mut in_string) = (text.into_bytes(), 0, false);
+    while at < bytes.len() {
+        let length = match (in_string, &bytes[at..]) {
+            (false, [b'/', b'/', rest @ ..]) => {
+                2 + rest.iter().take_while(|it| !b"\r\n".contains(it)).count()
+            }
+            (false, [b'/', b'*', rest @ ..]) => match rest.windows(2).position(|pair| pair == b"*/") {
+                Some(length) => length + 4,
+                None => break,
+            },
+            (_, rest) => {
+                in_string ^= rest[0] == b'"';
+                at += if rest[0] == b'\\' { 2 } else { 1 };
+                continue;
+            }
+        };
+        bytes[at..at + length].split_mut(|byte| *byte == b'\n').for_each(|line| line.fill(b' '));
+        at += length;
+    }
+    bytes
 }
 
 fn methods() -> impl Iterator<Item = Method> {
@@ -146,6 +170,14 @@ fn only_name(mut params: Params) -> Result<String, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_whole_comments_outside_of_strings_are_blanked() {
+        assert_eq!(without_comments("[/*\"\n*/1]//x\n2".into()), b"[   \n  1]   \n2");
+        for kept in [r#"["a\"//", "\\", "/**/"]"#, "1 /*/", "\"\\"] {
+            assert_eq!(without_comments(kept.into()), kept.as_bytes());
+        }
+    }
 
     #[test]
     fn the_reference_lists_each_method_and_none_has_two_handlers() {

@@ -7,7 +7,7 @@ use basalt_bdev::BlockDevice;
 use basalt_nvmf_target::{GuestDevice, ReservationStore};
 use basalt_scsi::{AccessState, Identity, LogicalUnit, Reservations, UnitConfig};
 
-use super::{Result, drain, invalid};
+use super::{Result, drain_holding, invalid};
 use crate::serve::disks::{self, Disk};
 use crate::serve::registry::{Claim, Devices, failure};
 
@@ -20,8 +20,9 @@ pub(crate) struct Export {
 
 impl Export {
     /// Gives up one use. The last one waits for the disk's commands.
-    pub(super) fn drain(self: Arc<Self>) -> Result<()> {
-        drain(|| Arc::strong_count(&self) == 1 && self.unit.is_in_use())
+    pub(super) fn drain(self: Arc<Self>, closed: Result<()>) -> Result<()> {
+        let Some(Self { claim, unit, .. }) = Arc::into_inner(self) else { return closed };
+        drain_holding(claim, closed, move || unit.is_in_use())
     }
 }
 
@@ -54,7 +55,8 @@ impl Exports {
         }
         // A namespace has a reservation of its own, which would not bind these initiators.
         if was_claimed {
-            return Err(invalid(format!("bdev {name} is a namespace of a subsystem: remove it there first")));
+            let remedy = "remove it there first, or wait for the I/O of an earlier removal";
+            return Err(invalid(format!("bdev {name} is a namespace of a subsystem: {remedy}")));
         }
         let (uuid, device) = (claim.uuid.into_bytes(), Arc::clone(&claim.device));
         let reservations = Reservations::open(uuid, self.store.clone(), false).map_err(failure)?;

@@ -61,8 +61,9 @@ impl Targets {
         let export = self.exports.find(device);
         self.nvmf.release(device)?;
         self.iscsi.release(device);
-        self.vhost.release(device)?;
-        export.map_or(Ok(()), exports::Export::drain)
+        let closed = self.vhost.release(device);
+        let Some(export) = export else { return closed };
+        export.drain(closed)
     }
 
     /// Tells hosts that a device has grown. This wakes every reactor, so guests learn of it too.
@@ -130,7 +131,7 @@ fn socket_address(host: &str, port: &str) -> Result<SocketAddr> {
 }
 
 /// Waits until the I/O of something that was removed has ended.
-fn drain(is_busy: impl Fn() -> bool) -> Result<()> {
+pub(super) fn drain(is_busy: impl Fn() -> bool) -> Result<()> {
     let start = Instant::now();
     while is_busy() {
         if start.elapsed() > DRAIN_TIMEOUT {
@@ -141,7 +142,40 @@ fn drain(is_busy: impl Fn() -> bool) -> Result<()> {
     Ok(())
 }
 
+/// Drains, unless closing the sockets has failed. After a failure, a thread keeps the `claims` until the I/O
+/// has ended, so that no later call takes the devices for idle.
+fn drain_holding(
+    claims: impl Send + 'static,
+    closed: Result<()>,
+    is_busy: impl Fn() -> bool + Send + 'static,
+) -> Result<()> {
+    closed.and_then(|()| drain(&is_busy)).inspect_err(|_| {
+        std::thread::spawn(move || {
+            while drain(&is_busy).is_err() {}
+            drop((is_busy, claims));
+        });
+    })
+}
+
 fn still_draining() -> Error {
     let seconds = DRAIN_TIMEOUT.as_secs();
     Error::errno(Errno::Busy, format!("access is removed, but earlier I/O has not ended within {seconds} s"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, mpsc};
+
+    use super::*;
+
+    #[test]
+    fn a_failed_removal_keeps_its_claim_until_the_io_ends() {
+        let (claim, (command, in_flight)) = (Arc::new(()), mpsc::sync_channel(0));
+        drain_holding(Arc::clone(&claim), Err(still_draining()), move || in_flight.recv().is_ok())
+            .unwrap_err();
+        command.send(()).unwrap();
+        assert_eq!(Arc::strong_count(&claim), 2);
+        drop(command);
+        drain(|| Arc::strong_count(&claim) > 1).unwrap();
+    }
 }

@@ -42,12 +42,17 @@ impl Socket {
 
     /// Hangs up, removes the socket, and waits for its I/O.
     pub(super) fn close(self) -> Result<()> {
+        self.close_holding(())
+    }
+
+    /// Closes the socket, and keeps the `claims` until its I/O has ended, even if the wait times out.
+    pub(super) fn close_holding(self, claims: impl Send + 'static) -> Result<()> {
         let (running, ended) = mpsc::sync_channel::<()>(0);
         let close = move |server: &mut Option<Rc<Server>>, handle: &Handle| {
             let Some(closed) = server.take().and_then(Rc::into_inner).map(Server::close) else { return };
             drop(handle.spawn(async move {
                 closed.await;
-                drop(running);
+                drop((claims, running));
             }));
         };
         self.0.with(close).map_err(failure)?;

@@ -100,8 +100,8 @@ impl Vhost {
         for controller in self.controllers.values_mut() {
             match &mut controller.backend {
                 Backend::Block { disk, .. } => {
-                    if disk.take_if(|disk| disk.claim.name == device).is_some() {
-                        controller.socket.take().map_or(Ok(()), Socket::close)?;
+                    if let Some(disk) = disk.take_if(|disk| disk.claim.name == device) {
+                        controller.socket.take().map_or(Ok(()), |it| it.close_holding(disk.claim.clone()))?;
                     }
                 }
                 Backend::Scsi { target, disks } => {
@@ -273,7 +273,7 @@ fn remove_target(registry: &mut Registry, mut params: Params) -> Result {
     };
     let disk = disks.remove(&number).ok_or_else(|| refusal(Errno::NoDevice, format!("target {number}")))?;
     target.remove_unit(Lun(number));
-    disk.drain()?;
+    disk.drain(Ok(()))?;
     DONE
 }
 
@@ -283,7 +283,11 @@ fn delete(registry: &mut Registry, params: Params) -> Result {
     if controller.socket.as_ref().and_then(Socket::session).is_some() {
         return Err(refusal(Errno::Busy, format!("a virtual machine is connected to {name}: stop it first")));
     }
-    controller.socket.take().map_or(Ok(()), Socket::close)?;
+    let claims: Vec<_> = match &controller.backend {
+        Backend::Block { disk, .. } => disk.iter().map(|disk| disk.claim.clone()).collect(),
+        Backend::Scsi { disks, .. } => disks.values().map(|disk| disk.claim.clone()).collect(),
+    };
+    controller.socket.take().map_or(Ok(()), |socket| socket.close_holding(claims))?;
     registry.targets.vhost.controllers.remove(&name);
     DONE
 }

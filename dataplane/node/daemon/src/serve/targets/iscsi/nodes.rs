@@ -12,7 +12,7 @@ use super::auth::Auth;
 use super::{FLAGS_GROUP, Iscsi, no_group};
 use crate::serve::registry::{Method, Registry};
 use crate::serve::targets::exports::Export;
-use crate::serve::targets::{DONE, Result, drain, invalid, made_by_flags, objects};
+use crate::serve::targets::{DONE, Result, drain_holding, invalid, made_by_flags, objects};
 
 pub(super) const METHODS: &[Method] = &[
     ("iscsi_create_target_node", create),
@@ -131,8 +131,9 @@ fn delete(registry: &mut Registry, params: Params) -> Result {
     let iscsi = &mut registry.targets.iscsi;
     let target = Arc::clone(&iscsi.changing(params)?.target);
     iscsi.targets.remove(target.name());
-    iscsi.nodes.remove(target.name());
-    drain(|| target.is_draining())?;
+    let disks = iscsi.nodes.remove(target.name()).into_iter().flat_map(|node| node.disks.into_values());
+    let claims: Vec<_> = disks.map(|disk| disk.claim.clone()).collect();
+    drain_holding(claims, Ok(()), move || target.is_draining())?;
     DONE
 }
 

@@ -16,7 +16,7 @@ use super::hosts::Host;
 use super::listeners::{Listener, ONE_NAMESPACE};
 use super::{MASKING, changing, finish, named};
 use crate::serve::registry::{Claim, Method, Registry, failure};
-use crate::serve::targets::{DONE, Result, drain, invalid};
+use crate::serve::targets::{DONE, Result, drain_holding, invalid};
 
 pub(super) const METHODS: &[Method] = &[
     ("nvmf_create_subsystem", create),
@@ -78,9 +78,8 @@ impl Subsystem {
 
     pub(super) fn remove_namespace(&mut self, target: &Target, nsid: u32) -> Result<()> {
         let removed = target.remove_namespace(&self.nqn, Nsid(nsid)).map_err(invalid)?;
-        self.namespaces.remove(&nsid);
-        self.close_sockets()?;
-        drain(|| Arc::strong_count(&removed) > 1)
+        let claim = self.namespaces.remove(&nsid);
+        drain_holding(claim, self.close_sockets(), move || Arc::strong_count(&removed) > 1)
     }
 
     /// Listeners come last: a host that reconnects must find its namespaces, or it drops their devices.
@@ -196,9 +195,9 @@ fn delete(registry: &mut Registry, params: Params) -> Result {
     let subsystem = changing(&mut nvmf.subsystems, params)?;
     let (nqn, listeners) = (subsystem.nqn.clone(), std::mem::take(&mut subsystem.listeners));
     let removed = nvmf.target.remove_subsystem(&nqn).map_err(failure)?;
-    nvmf.subsystems.remove(nqn.as_str());
-    listeners.into_iter().try_for_each(|listener| listener.close(&mut nvmf.listeners))?;
-    drain(|| removed.iter().any(|namespace| Arc::strong_count(namespace) > 1))?;
+    let claims = nvmf.subsystems.remove(nqn.as_str()).map(|subsystem| subsystem.namespaces);
+    let closed = listeners.into_iter().try_for_each(|listener| listener.close(&mut nvmf.listeners));
+    drain_holding(claims, closed, move || removed.iter().any(|namespace| Arc::strong_count(namespace) > 1))?;
     DONE
 }
 
