@@ -28,10 +28,7 @@ const PACKAGE_METRICS_PORT: u16 = 9466;
 /// Stack of a command's thread, as large as that of a main thread on Linux.
 const STACK_BYTES: usize = 8 << 20;
 
-const DIAGNOSIS: Diagnosis = Diagnosis {
-    node_phase: cluster::node_phase,
-    volume_phase: cluster::phase,
-};
+const DIAGNOSIS: Diagnosis = Diagnosis { node_phase: cluster::node_phase, volume_phase: cluster::phase };
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct TopArguments {
@@ -254,7 +251,8 @@ async fn follow(
 
 async fn summary(client: &Client) -> anyhow::Result<Summary> {
     let status = client.cluster_status().await?;
-    let operations = basalt_problems::read_operations(client, status.level, crate::rebalance::summary).await?;
+    let operations =
+        basalt_problems::read_operations(client, status.level, crate::rebalance::summary).await?;
     Ok(Summary { status, members: cluster::members(client).await?, operations })
 }
 

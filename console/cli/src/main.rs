@@ -66,7 +66,12 @@ use crate::{
 
 /// Inspect and administer a Basalt cluster, and test its volumes
 #[derive(Debug, Parser)]
-#[command(name = "kubectl-basalt", bin_name = "kubectl basalt", version, next_help_heading = "Global options")]
+#[command(
+    name = "kubectl-basalt",
+    bin_name = "kubectl basalt",
+    version,
+    next_help_heading = "Global options"
+)]
 struct Arguments {
     #[command(flatten)]
     settings: Settings,

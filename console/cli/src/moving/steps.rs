@@ -53,7 +53,7 @@ pub(super) enum Step {
     Delete(Kind, Value),
     Enter(Phase),
     Wait(String),
-    /// Obstacle that only the user can remove.
+    /// Problem that only the user can solve.
     Refuse(String),
     /// End of the phase's steps. `Copying` is then ready for the worker; any other move is complete.
     Done,
