@@ -178,6 +178,11 @@ async fn has_operator(client: &Client, settings: &Settings) -> anyhow::Result<bo
 
 async fn kubernetes_of_page(client: &Client, settings: &Settings) -> anyhow::Result<Option<kube::Client>> {
     if !has_operator(client, settings).await? {
+        // The user may mean the cluster of `KUBECONFIG`, and the page would change another.
+        if settings.uses_kubernetes() {
+            let checked = same_cluster::check(client, settings).await;
+            checked.map_err(|error| anyhow!("{error:#}; without Kubernetes, unset KUBECONFIG"))?;
+        }
         return Ok(None);
     }
     match settings.kubernetes().await {
