@@ -104,7 +104,7 @@ fn a_volume_grows_and_says_when_it_does_not_fit() {
     let status = volume(&world);
     let (synced, reason, message) = condition(&status.conditions, "Synced");
     assert_eq!((synced, reason, status.phase), ("False", "NoRoom", Some(VolumePhase::Online)));
-    assert!(message.contains("Mi free"), "{message}");
+    assert!(message.contains("Gi free, and 2Ti"), "{message}");
     assert_eq!(status.size.as_deref(), Some("2Gi"));
 }
 
@@ -215,7 +215,7 @@ fn a_refused_size_does_not_hide_a_field_that_must_be_corrected() {
     world.come_to_rest();
     let (synced, reason, message) = condition(&volume(&world).conditions, "Synced");
     assert_eq!((synced, reason), ("False", NOT_AS_CREATED));
-    assert!(message.starts_with("spec.thin") && message.contains("Mi free"), "{message}");
+    assert!(message.starts_with("spec.thin") && message.contains("Gi free, and 2Ti"), "{message}");
 }
 
 #[test]
