@@ -17,6 +17,11 @@ pub(crate) const PROGRAMS_ENV: &str = "BASALT_PROGRAMS";
 /// Programs that users run.
 pub(crate) const PRODUCT: [&str; 6] =
     ["basalt-control", "basaltd", "basalt-operator", "kubectl-basalt", "basalt-csi", "basalt-initiator"];
+/// Programs of a release: [`PRODUCT`], and the one that makes certificates without Kubernetes.
+pub(crate) const RELEASED: [&str; 7] = {
+    let [control, daemon, operator, plugin, csi, initiator] = PRODUCT;
+    [control, daemon, operator, plugin, csi, initiator, "basalt-certificates"]
+};
 /// Programs of a cluster without pods.
 pub(crate) const CLUSTER: [&str; 5] =
     ["basalt-control", "basaltd", "basalt-operator", "kubectl-basalt", "basalt-certificates"];
@@ -71,7 +76,7 @@ impl Programs {
 
     /// Builds all programs as the tests run them.
     pub(crate) fn build() -> Result<Self> {
-        let names = [&PRODUCT[..], &["basalt-certificates", "basalt-figures"]].concat();
+        let names = [&RELEASED[..], &["basalt-figures"]].concat();
         let command = cargo(&["build", "--profile=test"])?;
         Self::of_workspace(command, target_dir()?.join("debug"), &names, Progress::start())
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::architecture::Architecture;
-use crate::programs::{PRODUCT, Programs};
+use crate::programs::{Programs, RELEASED};
 use crate::progress::Progress;
 use crate::workspace;
 
@@ -98,9 +98,8 @@ pub(crate) fn planted_target() -> Result<PathBuf> {
 pub(crate) fn check_absence() -> Result<()> {
     let found = test_code_in(&planted_target()?.join("sim/basalt-simulator"))?;
     ensure!(found.len() == TEST_CODE.len(), "the simulator shows only {found:?}: this check is blind");
-    let names = [&PRODUCT[..], &["basalt-certificates"]].concat();
-    let programs = Programs::shipped(Architecture::NATIVE, &names, Progress::start())?;
-    for name in names {
+    let programs = Programs::shipped(Architecture::NATIVE, &RELEASED, Progress::start())?;
+    for name in RELEASED {
         let found = test_code_in(&programs.path(name))?;
         ensure!(found.is_empty(), "the shipped {name} holds {}", found.join(", "));
     }

@@ -17,7 +17,7 @@ use registry::Registry;
 
 use crate::architecture::Architecture;
 use crate::images::{self, VERSION};
-use crate::programs::{PRODUCT, PROGRAMS_ENV, Programs};
+use crate::programs::{PROGRAMS_ENV, Programs, RELEASED};
 use crate::progress::Progress;
 use crate::{package, workspace};
 
@@ -114,10 +114,6 @@ fn publish(
     registry.push_chart(&helm, &chart)
 }
 
-fn program_names() -> Vec<&'static str> {
-    [&PRODUCT[..], &["basalt-certificates"]].concat()
-}
-
 /// Returns the given programs, or else builds the shipped ones.
 fn build(only_native: bool, progress: Progress) -> Result<BTreeMap<Architecture, Programs>> {
     if let Some(programs) = Programs::given() {
@@ -126,13 +122,13 @@ fn build(only_native: bool, progress: Progress) -> Result<BTreeMap<Architecture,
     [Architecture::Amd64, Architecture::Arm64]
         .into_iter()
         .filter(|architecture| !only_native || *architecture == Architecture::NATIVE)
-        .map(|architecture| Ok((architecture, Programs::shipped(architecture, &program_names(), progress)?)))
+        .map(|architecture| Ok((architecture, Programs::shipped(architecture, &RELEASED, progress)?)))
         .collect()
 }
 
 fn check_given(programs: &Programs, only_native: bool) -> Result<()> {
     ensure!(only_native, "{PROGRAMS_ENV} has programs of one architecture: unset it, or add --native");
-    for path in program_names().into_iter().map(|name| programs.path(name)) {
+    for path in RELEASED.map(|name| programs.path(name)) {
         let said = workspace::output(Command::new(&path).arg("--version"))
             .with_context(|| format!("{PROGRAMS_ENV} lacks a working program"))?;
         let has_version = said.split_whitespace().any(|word| word == VERSION);

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use super::steps::Inputs;
 use crate::metadata::{Metadata, Package};
-use crate::programs::PRODUCT;
+use crate::programs::RELEASED;
 use crate::workspace;
 
 /// Places that no crate reads, and that only the steps of the Ansible collection do.
@@ -84,12 +84,8 @@ impl Changes {
             }
         }
         add_dependents(&mut built, metadata);
-        let has_program = |package: &&Package| {
-            package
-                .targets
-                .iter()
-                .any(|target| PRODUCT.contains(&&*target.name) || target.name == "basalt-certificates")
-        };
+        let has_program =
+            |package: &&Package| package.targets.iter().any(|target| RELEASED.contains(&&*target.name));
         let packages: BTreeSet<String> =
             built.iter().chain(&tested).map(|package| package.name.clone()).collect();
         let end_to_end = built.iter().any(has_program) || packages.contains("basalt-e2e");

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use anyhow::{Context, Result, ensure};
 
 use crate::metadata::Metadata;
-use crate::programs::{PRODUCT, PROGRAMS_ENV, SHIPPED};
+use crate::programs::{PROGRAMS_ENV, RELEASED, SHIPPED};
 use crate::{simulate, workspace};
 
 /// Test programs of `basalt-e2e` whose scenarios share a cluster.
@@ -127,7 +127,7 @@ pub(super) fn all() -> Result<Vec<Step>> {
 }
 
 fn preparations() -> Result<Vec<Step>> {
-    let programs = PRODUCT.into_iter().chain(["basalt-certificates", "basalt-test-setup"]);
+    let programs = RELEASED.into_iter().chain(["basalt-test-setup"]);
     let programs: String = programs.map(|name| format!(" --bin={name}")).collect();
     let build =
         format!("cargo build --profile=test --workspace --locked{programs} {}", END_TO_END_TESTS.join(" "));
