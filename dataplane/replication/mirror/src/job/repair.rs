@@ -143,9 +143,34 @@ impl Job {
         Err(error)
     }
 
-    /// Rolls a segment back. With checksums, a block that no in-sync replica can read is equal on them.
+    /// Rolls a segment back. A copy gets a valid checksum, so a replica in doubt is the source only of its
+    /// confirmed pages. Its other pages come from a replica with a confirmed one, which may be the new data.
     async fn roll_back_segment(&self, span: Span, refused: ReplicaMask) -> Result<(), IoError> {
-        let repair = Repair { preferred: refused, suspect: ReplicaMask::MAX, unreadable: 0 };
+        let readable = self.queue.replica_set().readable();
+        if refused & readable & !self.queue.trusted(span) == 0 {
+            return self.roll_back_from(span, refused).await;
+        }
+        // The relay logs a failure. The replicas must become equal without their answers too.
+        let checks = self.verify(readable, Span::from(span.whole_pages())).await.ok();
+        let mut runs: Vec<(Span, ReplicaMask)> = Vec::new();
+        for page in span.chunks(PAGE_BYTES) {
+            let confirmed = checks.as_ref().map_or(0, |checks| checks.confirmed(page));
+            let sources =
+                [confirmed & refused, confirmed].into_iter().find(|mask| *mask != 0).unwrap_or(refused);
+            match runs.last_mut() {
+                Some((run, mask)) if *mask == sources => run.end = page.end,
+                _ => runs.push((page, sources)),
+            }
+        }
+        for (run, sources) in runs {
+            self.roll_back_from(run, sources).await?;
+        }
+        Ok(())
+    }
+
+    /// Rolls a run of pages back. With checksums, a block that no in-sync replica can read is equal on them.
+    async fn roll_back_from(&self, span: Span, preferred: ReplicaMask) -> Result<(), IoError> {
+        let repair = Repair { preferred, suspect: ReplicaMask::MAX, unreadable: 0 };
         let result = self.equalize(span, repair).await.map(drop);
         let has_peers = self.queue.replica_set().readable().count_ones() > 1;
         if result != Err(IoError::Medium) || !self.shared().integrity.is_enabled() || !has_peers {

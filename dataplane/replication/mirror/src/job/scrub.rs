@@ -35,6 +35,22 @@ impl Checks {
         self.of(page).map(|(_, check)| check).collect()
     }
 
+    /// Replicas whose copy of a page is verified, or has the checksum that another one has or should have.
+    pub(super) fn confirmed(&self, page: Span) -> ReplicaMask {
+        let witnesses = |crc: u32| {
+            self.of(page)
+                .filter(|(_, check)| [check.content(), check.expected()].contains(&Some(crc)))
+                .count()
+        };
+        self.of(page)
+            .filter(|(_, check)| match *check {
+                PageCheck::Verified(_) => true,
+                PageCheck::Unverified(crc) => witnesses(crc) > 1,
+                PageCheck::Bad(_) => false,
+            })
+            .fold(0, |mask, (index, _)| mask | 1 << index)
+    }
+
     /// True if all replicas can read a part of the span, and have the same content there.
     fn agree(&self, part: Span) -> bool {
         let has_one_checksum = |page| {

@@ -278,6 +278,29 @@ fn a_refused_write_is_rolled_back_from_a_replica_without_doubts() {
 }
 
 #[test]
+fn a_rollback_among_replicas_in_doubt_does_not_spread_rot() {
+    // The first `full` replicas refuse. Block 5 is unverified on the first `unverified` ones.
+    for (full, unverified, byte) in [(3, 1, 1), (3, 3, 1), (2, 1, 1), (2, 2, 2), (1, 1, 2)] {
+        serving(async move |rig| {
+            rig.write(5..8, 1).await;
+            rig.settle().await;
+            (1..=3).for_each(|id| rot_unseen(&rig, id, 7, 1));
+            (2..=unverified).for_each(|id| rot_unseen(&rig, id, 5, 1));
+            rot_unseen(&rig, 1, 5, 9);
+            rig.start();
+            enable(&rig);
+            rig.sleep(SECOND).await;
+            (1..=full).for_each(|id| rig.replica(id).fault = Some(Fault::Full));
+            assert_eq!(rig.begin_write(0, 4..7, 2).await, Err(IoError::CapacityExceeded));
+            assert_eq!([1, 2, 3].map(|id| rig.replica(id).blocks[&5]), [byte; 3], "{full}, {unverified}");
+            assert_eq!(rig.read(4..7).await, Ok(vec![0, byte, 1]));
+            rig.settle().await;
+            assert_eq!(rig.stats().member_failures, 0);
+        });
+    }
+}
+
+#[test]
 fn a_refused_write_to_a_lost_page_drops_no_replica() {
     serving(async |rig| {
         enable(&rig);
