@@ -193,14 +193,14 @@ fn closed_region(world: &mut World, pages: &mut [Page]) -> Result<(), Violation>
 /// A hot region stays open, so the target's rot is only unverified after its crash. No host may get it.
 fn hot_region(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
     const CHUNK_BYTES: u64 = 64 << 10;
-    /// A seed's mirrors may clear their dirty marks after 20 ms, and the region would then close.
-    const DISCARDS: u32 = 3000;
     world.pass(WINDOW)?;
     world.write_neighbours(pages)?;
-    for _ in 0..DISCARDS {
+    // A mirror that is idle for a whole round clears its dirty marks, and the region would then close.
+    let pause = world.nodes[world.subject().roles.target].config.mirror.idle / 2;
+    for _ in 0..WINDOW.as_micros().div_ceil(pause.as_micros()) {
         // A discard of a whole chunk keeps the volume busy, and writes no data.
         world.expect_done(Ask::Discard, CHUNK_BYTES, CHUNK_BYTES)?;
-        world.pass(WINDOW / DISCARDS)?;
+        world.pass(pause)?;
     }
     let (id, target) = (world.subject().id, world.subject().roles.target);
     world.spoil(id, pages, &[Harm::Flipped, Harm::Misplaced], |node, _| node == target)?;
