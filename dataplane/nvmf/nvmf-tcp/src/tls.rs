@@ -10,6 +10,9 @@ use basalt_reactor::Handle;
 use basalt_stream::{AnySocket, Wire};
 use basalt_tls::{Psk, TlsError, TlsWire};
 
+/// Start of the host NQN of a link between nodes (docs/reference/nvme.md, "Links between nodes").
+const LINK_HOST_PREFIX: &str = "nqn.2026-01.storage.basalt:mirror:";
+
 /// Wraps the socket of a target. TLS and clear text share a listener: an ICReq begins with 00h.
 pub(crate) fn accept<W: Wire>(socket: W, handle: &Handle, target: &Arc<Target>, waker: &Waker) -> TlsWire<W> {
     if !target.has_tls_keys() {
@@ -42,10 +45,27 @@ pub fn is_handshake_refused(error: QueueError) -> bool {
     causes.iter().any(|cause| error == QueueError::Socket(cause.text()))
 }
 
+/// Only links renew their traffic keys. Any other peer may be Linux, which resets its queue at a `KeyUpdate`.
 fn for_wire(psk: TlsPsk) -> Psk {
-    Psk { identity: psk.identity.into_bytes(), secret: psk.secret.0 }
+    let is_link = psk.identity.split(' ').nth(1).is_some_and(|host| host.starts_with(LINK_HOST_PREFIX));
+    Psk { identity: psk.identity.into_bytes(), secret: psk.secret.0, allows_key_update: is_link }
 }
 
 pub(crate) fn for_queue(psk: Psk) -> TlsPsk {
     TlsPsk { identity: String::from_utf8_lossy(&psk.identity).into_owned(), secret: KeyBytes(psk.secret) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{KeyBytes, TlsPsk, for_wire};
+
+    #[test]
+    fn only_links_renew_their_traffic_keys() {
+        let (link, other) = ("nqn.2026-01.storage.basalt:mirror:07", "nqn.2026-01.storage.basalt:other");
+        for (host, subsystem, renews) in [(link, other, true), (other, link, false)] {
+            let identity = format!("NVMe1R01 {host} {subsystem} digest");
+            let psk = TlsPsk { identity, secret: KeyBytes(vec![7_u8; 32].into()) };
+            assert_eq!(for_wire(psk).allows_key_update, renews);
+        }
+    }
 }

@@ -11,7 +11,7 @@ use openssl::ssl::SslStream;
 use crate::cipher::{DATA_RECORD, RecordCipher};
 use crate::handshake::HANDSHAKE_RECORD;
 use crate::reader::{ALERT_RECORD, CLOSE_NOTIFY, KEY_UPDATE, RECORD_BYTES, RecordReader, Targets};
-use crate::{TlsError, library};
+use crate::{Psk, TlsError, library};
 
 /// Most bytes of one system call, in either direction: a transfer of 128 KiB fits with its headers. The
 /// buffers grow to it only under load.
@@ -20,6 +20,8 @@ const BATCH_BYTES: usize = 9 * RECORD_BYTES;
 const BATCHES_PER_SEND: usize = 4;
 /// Size of the first receive.
 const FIRST_RECEIVE_BYTES: usize = 4 << 10;
+/// Records after which a key is renewed, well below the 2^24.5 that AES-GCM allows (RFC 8446, 5.5).
+pub(crate) const RECORDS_PER_KEY: u64 = 1 << 23;
 
 /// Ciphertext on its way in and out.
 #[derive(Default)]
@@ -126,11 +128,13 @@ pub(crate) struct Channel {
     writer: Option<RecordCipher>,
     /// Most data in a record of the output. Small PDUs share a record, and with it the cipher's set-up.
     record_bytes: usize,
+    /// Records of the output after which the next batch begins with a `KeyUpdate`.
+    pub(crate) records_per_key: u64,
 }
 
 impl Channel {
     /// Takes over from a handshake that has just ended, and frees OpenSSL's state. `None` if OpenSSL fails.
-    pub(crate) fn new(mut stream: SslStream<Buffers>) -> Option<Self> {
+    pub(crate) fn new(mut stream: SslStream<Buffers>, psk: &Psk) -> Option<Self> {
         let Buffers { incoming, read, filled, outgoing, sent, .. } = std::mem::take(stream.get_mut());
         let [own, peers] = library::traffic_secrets(stream.ssl())?.map(RecordCipher::new);
         Some(Self {
@@ -138,6 +142,7 @@ impl Channel {
             reader: RecordReader::new(peers.ok()?, !stream.ssl().is_server()),
             writer: Some(own.ok()?),
             record_bytes: library::fragment_bytes(stream.ssl()).unwrap_or(RECORD_BYTES),
+            records_per_key: if psk.allows_key_update { RECORDS_PER_KEY } else { u64::MAX },
         })
     }
 
@@ -194,7 +199,7 @@ impl Channel {
         let offered = sources.iter().map(Segment::len).sum::<usize>().min(BATCHES_PER_SEND * BATCH_BYTES);
         let (mut sources, mut rest, mut taken) = (sources.iter(), Segment::EMPTY, 0);
         while taken < offered && !buffers.has_output() {
-            if std::mem::take(&mut self.reader.owes_update) {
+            if std::mem::take(&mut self.reader.owes_update) || writer.records() >= self.records_per_key {
                 let update = Segment::new(&[KEY_UPDATE, 0, 0, 1, 0]);
                 writer.seal(HANDSHAKE_RECORD, update.len(), [update], &mut buffers.outgoing)?;
                 writer.update()?;

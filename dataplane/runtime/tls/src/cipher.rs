@@ -99,6 +99,11 @@ impl RecordCipher {
         Ok(last[0])
     }
 
+    /// Number of records under the current key.
+    pub(crate) fn records(&self) -> u64 {
+        self.sequence
+    }
+
     pub(crate) fn advance(&mut self) {
         self.sequence += 1;
     }

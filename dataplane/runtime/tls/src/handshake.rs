@@ -128,7 +128,7 @@ fn exchange(psk: Psk, mut stream: SslStream<Buffers>, steps: u32) -> Step {
     let error = match result {
         // OpenSSL counts a handshake by a pre-shared key as a resumption.
         Ok(()) if stream.ssl().session_reused() => {
-            return match Channel::new(stream) {
+            return match Channel::new(stream, &psk) {
                 Some(channel) => Step::Done(psk, Box::new(channel)),
                 None => Step::Failed(failure(TlsError::Library, &psk.identity), Buffers::default()),
             };

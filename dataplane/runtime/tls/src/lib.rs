@@ -29,6 +29,8 @@ pub struct Psk {
     pub identity: Vec<u8>,
     /// Key: 32 bytes for `TLS_AES_128_GCM_SHA256`, or 48 for `TLS_AES_256_GCM_SHA384`.
     pub secret: Zeroizing<Vec<u8>>,
+    /// True if the peer is known to follow a `KeyUpdate`, so that this end renews its traffic key.
+    pub allows_key_update: bool,
 }
 
 /// Function that returns the keys which an identity may stand for. A helper thread calls it.

@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::ffi::c_int;
 use std::io::{IoSliceMut, Read, Write};
+use std::sync::Arc;
 
 use basalt_dma::Segment;
 use basalt_reactor::{Received, Sent, SocketError};
@@ -13,9 +14,10 @@ use foreign_types::ForeignTypeRef;
 use openssl::ssl::{ErrorCode, SslStream};
 use openssl_sys::SSL;
 
-use crate::channel::{Buffers, Channel};
+use crate::channel::{Buffers, Channel, RECORDS_PER_KEY};
 use crate::cipher::RecordCipher;
-use crate::{Psk, library};
+use crate::handshake::{Handshake, Step};
+use crate::{KeyLookup, Psk, library};
 
 unsafe extern "C" {
     fn SSL_key_update(ssl: *mut SSL, is_requested: c_int) -> c_int;
@@ -47,6 +49,10 @@ impl Wire for Pipe {
     }
 }
 
+fn key(bytes: usize) -> Psk {
+    Psk { identity: b"name".to_vec(), secret: vec![7; bytes].into(), allows_key_update: false }
+}
+
 struct Pair {
     ours: Channel,
     theirs: SslStream<Buffers>,
@@ -55,8 +61,11 @@ struct Pair {
 
 impl Pair {
     fn new(key_bytes: usize, is_client: bool, fragment_code: u8) -> Self {
-        let psk = Psk { identity: b"name".to_vec(), secret: vec![7; key_bytes].into() };
-        let mut ends = [library::server(Some(&psk)), library::client(&psk)]
+        Self::with_key(&key(key_bytes), is_client, fragment_code)
+    }
+
+    fn with_key(psk: &Psk, is_client: bool, fragment_code: u8) -> Self {
+        let mut ends = [library::server(Some(psk)), library::client(psk)]
             .map(|ssl| SslStream::new(ssl.unwrap(), Buffers::default()).unwrap());
         // SAFETY: the connection is alive.
         assert_eq!(unsafe { SSL_set_tlsext_max_fragment_length(ends[1].ssl().as_ptr(), fragment_code) }, 1);
@@ -68,7 +77,7 @@ impl Pair {
         }
         ends.rotate_left(usize::from(is_client));
         let [ours, theirs] = ends;
-        Self { ours: Channel::new(ours).unwrap(), theirs, pipe }
+        Self { ours: Channel::new(ours, psk).unwrap(), theirs, pipe }
     }
 
     /// Receives all into slices of two sizes. Returns the data, and the last result unless it is an error.
@@ -136,6 +145,49 @@ fn records_follow_a_peers_padding_tickets_key_updates_and_fragment_length() {
         assert_eq!(pair.echo(100, [10, 4096]), 122 + answer_bytes);
     }
     assert_eq!(Pair::new(32, false, 1).echo(1024, [0, 4096]), 2 * (512 + 22));
+}
+
+#[test]
+fn records_get_a_new_key_at_the_limit_if_the_peer_allows_it() {
+    assert_eq!(Pair::new(32, false, 0).ours.records_per_key, u64::MAX);
+    for (key_bytes, is_client) in [(32, false), (32, true), (48, false), (48, true)] {
+        let mut pair = Pair::with_key(&Psk { allows_key_update: true, ..key(key_bytes) }, is_client, 0);
+        assert_eq!(std::mem::replace(&mut pair.ours.records_per_key, 2), RECORDS_PER_KEY);
+        for update_bytes in [0, 0].into_iter().chain([27, 0].repeat(40)) {
+            assert_eq!(pair.echo(100, [10, 4096]), 122 + update_bytes);
+        }
+        // The key also changes between the two batches of one send.
+        assert_eq!(pair.echo(200_000, [10, 4096]), 200_000 + 13 * 22 + 2 * 27);
+        // Release 0.2.0 needs one read to pass the update and return the data behind it.
+        assert_eq!(pair.ours.send(&pair.pipe, &[Segment::new(b"next")]).ok(), Some(Sent::Bytes(4)));
+        assert_eq!(pair.deliver(), 27 + 4 + 22);
+        assert_eq!(pair.theirs.ssl_read(&mut [0; 9]).unwrap(), 4);
+    }
+}
+
+#[test]
+fn records_that_arrive_with_the_end_of_the_handshake_are_kept() {
+    let pipe = Pipe(RefCell::default(), usize::MAX);
+    let mut theirs = SslStream::new(library::client(&key(32)).unwrap(), Buffers::default()).unwrap();
+    assert_eq!(theirs.do_handshake().unwrap_err().code(), ErrorCode::WANT_READ);
+    theirs.get_mut().drain(&pipe).unwrap();
+    let lookup: KeyLookup = Arc::new(|_: &[u8]| vec![key(32)]);
+    let hello = Vec::from(pipe.0.take());
+    let Step::Continue(mut server) = Handshake::server(lookup, &hello).step() else {
+        panic!("the hello was refused")
+    };
+    server.buffers().drain(&pipe).unwrap();
+    while theirs.get_mut().fill(&pipe) != Ok(Received::Nothing) {}
+    theirs.do_handshake().unwrap();
+    theirs.write_all(b"whole ").unwrap();
+    theirs.write_all(b"split").unwrap();
+    theirs.get_mut().drain(&pipe).unwrap();
+    let last = pipe.0.borrow_mut().pop_back().unwrap();
+    while server.buffers().fill(&pipe) != Ok(Received::Nothing) {}
+    let Step::Done(_, ours) = server.step() else { panic!("the handshake has not ended") };
+    pipe.0.borrow_mut().push_back(last);
+    let mut pair = Pair { ours: *ours, theirs, pipe };
+    assert_eq!(pair.receive([0, 100]), (b"whole split".to_vec(), Some(Received::Nothing)));
 }
 
 #[test]
