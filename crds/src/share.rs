@@ -75,7 +75,7 @@ pub struct Client {
 pub struct State {
     /// Step of the server's life.
     pub phase: Phase,
-    /// Obstacle to the next step, or a fault of a serving share; empty if there is none.
+    /// Reason why the next step waits, or a fault of a serving share; empty if there is none.
     pub message: String,
     /// Time at which the share last began or ceased to serve, in seconds since 1970.
     pub since: i64,

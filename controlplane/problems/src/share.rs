@@ -17,7 +17,7 @@ pub struct Share {
     pub volume: String,
     /// Phase of the server.
     pub phase: String,
-    /// Obstacle or fault.
+    /// Reason why the server waits, or its fault.
     pub message: String,
     /// Node of the server.
     pub node: String,
