@@ -12,6 +12,8 @@ use crate::{BackupWrap, Failure};
 
 /// Annotation of a [`Description`] with the number of lost blocks. A released type gains no field.
 const LOST_BLOCKS: &str = "basalt.storage/lost-blocks";
+/// Annotation of a [`Description`] with the id of the backup that its volume began with.
+const RESTORED_FROM: &str = "basalt.storage/restored-from";
 
 /// Name of a backup within its target, written `<history>.<backup>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -116,6 +118,19 @@ impl BackupInfo {
     }
 }
 
+impl Description {
+    /// Returns the backup that the volume began with, if that is known. Older releases recorded none.
+    #[must_use]
+    pub fn restored_from(&self) -> Option<BackupId> {
+        self.annotations.get(RESTORED_FROM)?.parse().ok()
+    }
+
+    /// Records the backup that the volume began with.
+    pub fn set_restored_from(&mut self, source: BackupId) {
+        self.annotations.insert(RESTORED_FROM.to_owned(), source.to_string());
+    }
+}
+
 impl fmt::Display for BackupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.history, self.backup)
@@ -150,6 +165,17 @@ impl From<BackupId> for String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_source_of_a_restored_volume_keeps_its_stored_form() {
+        let golden = include_str!("../tests/golden/restored-description.json").trim_end();
+        let source = BackupId { history: VolumeId::from_random(0), backup: Uuid::from_u128(2) };
+        let mut about = Description { name: "monday".into(), volume: "db".into(), ..Description::default() };
+        assert_eq!(about.restored_from(), None);
+        about.set_restored_from(source);
+        assert_eq!(serde_json::to_string(&about).unwrap(), golden);
+        assert_eq!(serde_json::from_str::<Description>(golden).unwrap().restored_from(), Some(source));
+    }
 
     #[test]
     fn an_id_is_two_uuids() {

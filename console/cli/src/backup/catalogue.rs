@@ -161,12 +161,24 @@ fn has_name(backup: &BackupInfo, name: &str) -> bool {
         || (name.ends_with('/') && origin(backup).starts_with(name))
 }
 
-/// Refuses to choose between volumes: after a loss, the newest one of a name is often the empty replacement.
+/// Takes the newest backup of each volume of a claim, and drops those that another of the volumes began with.
+/// A volume with a later backup than the restored one stays, because it has data that the other lacks.
+pub(super) fn without_ancestors(backups: &[BackupInfo]) -> Vec<BackupInfo> {
+    let sources = Vec::from_iter(backups.iter().filter_map(|it| it.description.restored_from()));
+    backups.iter().filter(|it| !sources.contains(&it.id)).cloned().collect()
+}
+
+/// Chooses between a claim's volumes only by their lineage: after a loss, the volume with the latest time is
+/// often the empty replacement.
 pub(super) fn newest(mut found: Listing, name: &str) -> anyhow::Result<BackupInfo> {
     if let Some(damage) = found.damaged.first() {
         bail!("a part of the store cannot be read, so name the backup by its id: {}", printable(damage));
     }
     found.backups.dedup_by_key(|backup| backup.id.history);
+    let is_claim = found.backups.iter().all(|it| it.description.claim.as_deref() == Some(name));
+    if is_claim {
+        found.backups = without_ancestors(&found.backups);
+    }
     if found.backups.len() > 1 {
         let each = found.backups.iter().take(10).map(|it| format!("{} ({})", it.id, taken_at(it)));
         bail!(
@@ -268,6 +280,30 @@ pub(super) mod tests {
             Vec::from_iter(all.backups.iter().map(|it| has_name(it, "shop/db"))),
             [false, true, true, true]
         );
+    }
+
+    #[test]
+    fn a_claim_follows_its_restores_unless_they_fork() {
+        let restored = |history, source: &BackupInfo| {
+            // Each clock is behind the one before it.
+            let mut next = backup(history, source.taken_at_ms - 1);
+            next.description.set_restored_from(source.id);
+            next
+        };
+        let find = |all: &[&BackupInfo], name: &str| {
+            let backups = all.iter().copied().cloned().collect();
+            newest(Listing { backups, damaged: vec![] }, name).ok().map(|it| it.id)
+        };
+        let first = backup(1, 9);
+        let second = restored(2, &first);
+        let third = restored(3, &second);
+        assert_eq!(find(&[&first, &backup(1, 8), &second], "shop/db"), Some(second.id));
+        assert_eq!(find(&[&second, &third, &first], "shop/db"), Some(third.id));
+        assert_eq!(find(&[&backup(1, 10), &first, &second], "shop/db"), None, "the original went on");
+        assert_eq!(find(&[&first, &second, &restored(4, &first)], "shop/db"), None, "two restores");
+        assert_eq!(find(&[&first, &second, &backup(4, 99)], "shop/db"), None, "an empty replacement");
+        assert_eq!(find(&[&first, &third], "shop/db"), None, "a link is missing");
+        assert_eq!(find(&[&first, &second], "monday"), None, "the name is not the claim's");
     }
 
     #[test]

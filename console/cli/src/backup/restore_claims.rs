@@ -9,7 +9,7 @@ use basalt_crds::Volume;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::{Value, json};
 
-use super::catalogue::{Catalogue, Listing, document, newest, taken_at};
+use super::catalogue::{Catalogue, Listing, document, newest, taken_at, without_ancestors};
 use super::objects::{Objects, connect, is_ready, name_of, text};
 use super::restore::{CLAIM_ANNOTATION, RestoreArguments, check_level};
 use super::{printable, target};
@@ -116,11 +116,8 @@ impl Restorer<'_> {
         let claim = row.claim.as_str();
         let (namespace, name) = claim.split_once('/').context("the backup names no namespace")?;
         object_name(namespace).map_err(|why| anyhow!(why))?;
-        let is_of_claim = |volume: &&Value| {
-            let source = text(&volume["spec"]["restore"]["backupId"]);
-            backups.iter().any(|backup| source.starts_with(&backup.id.history.to_string()))
-        };
-        let mut earlier = self.restored.iter().filter(is_of_claim);
+        let current = without_ancestors(&backups);
+        let mut earlier = self.restored.iter().filter(|volume| is_from(volume, &backups));
         let claims = Objects::of::<PersistentVolumeClaim>(&self.kubernetes).within(namespace);
         if let Some(existing) = claims.get(name).await? {
             ensure!(existing["metadata"]["deletionTimestamp"].is_null(), "the claim is still being deleted");
@@ -129,31 +126,42 @@ impl Restorer<'_> {
             return match earlier.find(|volume| name_of(volume) == bound) {
                 Some(volume) if is_ready(&volume["status"]) => Ok(State::Restored),
                 Some(_) => Ok(State::Restoring),
-                None if matches!(&backups[..], [only] if only.description.volume == bound) => {
+                None if matches!(&current[..], [only] if only.description.volume == bound) => {
                     Ok(State::Exists)
                 }
                 None => bail!("the claim exists, and may have other data: delete it to restore it"),
             };
         }
+        // A standby of an ancestor has older data, so its promotion is no remedy.
         let is_meant = |it: &&Value| {
             it["metadata"]["annotations"][CLAIM_ANNOTATION] == claim
-                || it["spec"]["restore"]["standby"] == true
+                || (it["spec"]["restore"]["standby"] == true && is_from(it, &current))
         };
         if let Some(volume) = earlier.find(is_meant).map(name_of) {
             bail!(
                 "volume {volume} is from its backups: run `backup promote {volume} --claim {claim}`, or delete it"
             );
         }
-        let mut backup = newest(Listing { backups, damaged: Vec::new() }, claim)?;
-        if let Some(catalogue) = &self.damaged {
-            // This fails if the damage is in the claim's own history, where it may hide a newer backup.
-            backup = catalogue.find(&backup.id.history.to_string()).await?;
-        }
+        let backup = self.choose(claim, backups).await.map_err(|why| {
+            let target = name_of(&self.target);
+            anyhow!("{why:#}; run `kubectl basalt backup restore ID --claim {claim} --target {target}`")
+        })?;
         let (one, dry_run) =
             (RestoreArguments::of_claim(claim, self.asked.class.clone()), self.asked.dry_run);
         let volume = one.create(&self.kubernetes, &self.target, row.backup.insert(backup), dry_run).await?;
         row.volume = (!dry_run).then_some(volume);
         Ok(if dry_run { State::Planned } else { State::Restoring })
+    }
+
+    /// Returns the backup with a claim's newest data, if that is certain.
+    async fn choose(&self, claim: &str, mut backups: Vec<BackupInfo>) -> anyhow::Result<BackupInfo> {
+        if let Some(catalogue) = &self.damaged {
+            // This fails if the damage is in one of the claim's histories, where it may hide a newer backup.
+            for backup in &mut backups {
+                *backup = catalogue.find(&backup.id.history.to_string()).await?;
+            }
+        }
+        newest(Listing { backups, damaged: Vec::new() }, claim)
     }
 }
 
@@ -172,6 +180,12 @@ impl State {
             Self::Failed(cause) => ("Failed", cause),
         }
     }
+}
+
+/// Returns true if a Volume restores from the history of one of these backups.
+fn is_from(volume: &Value, backups: &[BackupInfo]) -> bool {
+    let source = text(&volume["spec"]["restore"]["backupId"]);
+    backups.iter().any(|backup| source.starts_with(&backup.id.history.to_string()))
 }
 
 /// Returns the newest backup of each volume, by its claim. No namespaces stand for all.

@@ -4,7 +4,7 @@
 use basalt_calls::{BackupId, BackupOrder, Description};
 use basalt_crds::Backup;
 use basalt_crds::backup::BACKUP_ID_ANNOTATION;
-use basalt_model::Snapshot;
+use basalt_model::{Snapshot, Volume};
 use serde_json::json;
 
 use super::backups::is_own;
@@ -40,7 +40,20 @@ impl Pass<'_> {
 
     fn present_origin(&self, id: BackupId) -> Option<Description> {
         let volume = self.view.records.volumes.values().find(|volume| volume.history() == id.history)?;
-        Some(ClaimRecord::of(volume).description(&volume.spec))
+        let mut origin = ClaimRecord::of(volume).description(&volume.spec);
+        if let Some(source) = self.source_backup(volume) {
+            origin.set_restored_from(source);
+        }
+        Some(origin)
+    }
+
+    /// Returns the backup that a volume began with. The import is the proof: `spec.restore` alone may stand
+    /// on a volume that was created empty or adopted, and a standby goes on to later backups.
+    fn source_backup(&self, volume: &Volume) -> Option<BackupId> {
+        let import = volume.spec.source.as_ref()?.as_str();
+        let object = self.view.objects.iter().find(|it| name(&it.metadata) == volume.name.as_str())?;
+        let restore = object.status.as_ref()?.restore.as_ref()?;
+        restore.backup_id.as_ref().filter(|_| restore.snapshot.as_deref() == Some(import))?.parse().ok()
     }
 }
 

@@ -38,6 +38,24 @@ fn a_backup_keeps_the_claim_that_its_snapshot_had() {
 }
 
 #[test]
+fn a_backup_names_the_backup_that_its_volume_began_with() {
+    for is_standby in [false, true] {
+        let mut rig = Rig::new();
+        let first = rig.back_up("first");
+        rig.restore(first, is_standby);
+        rig.fetches(first);
+        let second = rig.back_up("second");
+        rig.edit("copy")["restore"]["standby"] = json!(false);
+        rig.reaches("copy", "Online");
+        rig.until(|rig| rig.snapshots() == [rig.store[1].snapshot]);
+        rig.create("Backup", "third", json!({"target": "t", "volume": "copy"}));
+        rig.reaches("third", "Ready");
+        let sources = Vec::from_iter(rig.store.iter().map(|info| info.description.restored_from()));
+        assert_eq!(sources, [None, None, Some(if is_standby { second } else { first })]);
+    }
+}
+
+#[test]
 fn a_standby_goes_on_after_a_backup_from_the_future_is_deleted() {
     let mut rig = Rig::new();
     let first = rig.back_up("first");
