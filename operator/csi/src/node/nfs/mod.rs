@@ -1,7 +1,10 @@
-//! The node's NFS mounts of shares (docs/internals/share-server.md).
+//! Mounts shared volumes on this node by NFS (docs/internals/share-server.md).
 //!
-//! They have no record: the mount table names the volume as the server's host. They take no mount lock of
-//! their volume either, because its server may need that lock on this node.
+//! The node service stores nothing about these mounts. It finds them in the kernel's mount table, where the
+//! source of each is `VOLUME.basalt.storage:/`.
+//!
+//! This module never takes a volume's mount lock. The NFS server may run on the same node and needs that lock
+//! to start, so a call that held it while waiting for the server would wait forever.
 
 mod calls;
 pub(super) mod options;
@@ -80,7 +83,7 @@ impl<'a> Share<'a> {
         let Staging { volume, path, .. } = self.staging;
         let _lock = node.nfs.locks.lock(volume).await?;
         if mounts::at(path)?.is_none() {
-            self.mount(&node.name)?;
+            self.mount(&node.name, is_usable())?;
             node.records.step_done(volume, "mounted");
         }
         at(volume, path)?
@@ -104,9 +107,9 @@ impl<'a> Share<'a> {
         }
     }
 
-    fn mount(&self, node: &str) -> Result<()> {
+    fn mount(&self, node: &str, has_client: bool) -> Result<()> {
         let Self { staging: Staging { volume, path, .. }, server, options } = self;
-        if !is_usable() {
+        if !has_client {
             return Err(Status::failed_precondition(format!(
                 "node {node} cannot mount a shared file system, because its kernel has no NFS client: install \
                  the modules nfs and nfsv4, or run the pod on another node"
@@ -236,4 +239,34 @@ fn under_name(node: &str, mount: impl FnOnce() -> Result<(), Errno> + Send) -> R
 
 fn unanswered() -> Status {
     Status::unavailable("I/O waits for the volume's NFS server: see `kubectl basalt doctor`")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::capability::{Access, Capability, Mode};
+    use crate::context::Attach;
+
+    #[test]
+    fn a_node_without_nfs_refuses_a_share_and_names_the_remedy() {
+        let folder = tempfile::tempdir().unwrap();
+        let access = Access::Mount { file_system: None, options: Vec::new() };
+        let staging = Staging {
+            volume: "shared".to_owned(),
+            path: folder.path().join("staged"),
+            capability: Capability { access, mode: Mode::MultiNodeMultiWriter },
+            options: Options { flags: MountFlags::empty(), data: Vec::new() },
+            attach: Attach::Auto,
+            required: basalt_model::Proof::None,
+        };
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = listener.local_addr().unwrap();
+        let share = Share { staging: &staging, server, options: staging.options.clone() };
+        let refusal = share.mount("old", false).unwrap_err();
+        assert_eq!(refusal.code(), tonic::Code::FailedPrecondition);
+        for part in ["node old", "has no NFS client", "install the modules nfs and nfsv4"] {
+            assert!(refusal.message().contains(part), "{refusal}");
+        }
+        assert!(!staging.path.exists());
+    }
 }

@@ -9,8 +9,8 @@ use tonic::Status;
 use crate::node::Result;
 use crate::node::mounts::Options;
 
-/// Options of every NFS mount (nfs(5)). A hard mount never gives up. Its timeouts only set TCP's, so that a
-/// connection to a lost server ends after six seconds (`xs_tcp_set_socket_timeouts` in Linux).
+/// Options of every NFS mount (nfs(5)). A hard mount never gives up. Its timeouts do not reach TCP: a
+/// connection to a silent server lasts for one NFS lease (`nfs4_set_lease_period` in Linux).
 const FIXED: [&str; 6] = ["vers=4.1", "hard", "timeo=30", "retrans=1", "noresvport", "sec=sys"];
 /// Names of the options that go to the NFS mount.
 const OF_CLIENT: &str = "ac noac actimeo acregmin acregmax acdirmin acdirmax cto nocto lookupcache rdirplus \
