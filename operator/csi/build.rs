@@ -1,7 +1,25 @@
-//! Compiles the `.proto` files with protox, so that no protoc is needed.
+//! Compiles the `.proto` files with protox, so that no protoc is needed, and a library for NFS-Ganesha.
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
+use std::env;
+use std::error::Error;
+use std::process::Command;
+
+const GRACE_SOURCE: &str = "src/node/share/grace.c";
+
+fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
+    println!("cargo:rerun-if-changed={GRACE_SOURCE}");
+    compile_grace_library()?;
     let descriptors = protox::compile(["csi.proto", "registration.proto"], ["proto"])?;
     Ok(tonic_prost_build::configure().btree_map(".").compile_fds(descriptors)?)
+}
+
+/// Uses the C compiler through which Rust links for the target.
+fn compile_grace_library() -> Result<(), Box<dyn Error>> {
+    let compiler = env::var("RUSTC_LINKER").unwrap_or_else(|_| "cc".to_owned());
+    let status = Command::new(&compiler)
+        .args(["-shared", "-fPIC", "-pthread", "-O2", "-s", GRACE_SOURCE, "-o"])
+        .arg(format!("{}/grace.so", env::var("OUT_DIR")?))
+        .status()?;
+    if status.success() { Ok(()) } else { Err(format!("{compiler} cannot compile {GRACE_SOURCE}").into()) }
 }

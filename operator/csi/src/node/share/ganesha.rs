@@ -10,14 +10,17 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::clients::{READERS, WRITERS};
+use super::recovery::PRESENT;
 use crate::node::Result;
 use crate::node::system::{cannot, warn};
 
 const PROGRAM: &str = "ganesha.nfsd";
-/// Folder of the configuration and the process id.
+/// Folder of the configuration, the process id and the preloaded library.
 const RUN_FOLDER: &str = "/var/run/ganesha";
 /// Most open files of all clients together, if the container may have as many.
 const FILES_MAX: u64 = 1 << 20;
+/// The compiled `grace.c`. If the loader refuses it, Ganesha still runs, with longer grace periods.
+const GRACE_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/grace.so"));
 
 pub(super) struct Ganesha(Child);
 
@@ -27,14 +30,17 @@ impl Ganesha {
         for folder in ["/tmp", RUN_FOLDER].map(Path::new) {
             fs::create_dir_all(folder).map_err(cannot("create", folder))?;
         }
-        let [file, pid_file] = ["conf", "pid"].map(|kind| format!("{RUN_FOLDER}/{uuid}.{kind}"));
+        let [file, pid_file, library] =
+            ["conf", "pid", "so"].map(|kind| format!("{RUN_FOLDER}/{uuid}.{kind}"));
         fs::write(&file, configuration(uuid, export, records)).map_err(cannot("write", Path::new(&file)))?;
+        fs::write(&library, GRACE_LIBRARY).map_err(cannot("write", Path::new(&library)))?;
         prepare_inheritance();
         let mut command = Command::new(PROGRAM);
         // The epoch, -E, becomes the write verifier and a part of each client id (`nfs_start`).
         command.args(["-F", "-L", "STDERR", "-f", &file, "-p", &pid_file, "-E", &verifier.to_string()]);
         // File handles hold the UUID that libblkid finds, and its cache may describe the device's last user.
         command.env("BLKID_FILE", "/dev/null").kill_on_drop(true);
+        command.env("LD_PRELOAD", &library).env("GRACE_RECORDS", records.join(PRESENT));
         command.spawn().map(Self).map_err(cannot("run", Path::new(PROGRAM)))
     }
 

@@ -15,7 +15,7 @@ use crate::node::Result;
 use crate::node::system::{cannot, if_present, names_in};
 
 /// Ganesha's folders: the present clients, and those that may reclaim in the present grace period.
-const PRESENT: &str = "v4recov";
+pub(super) const PRESENT: &str = "v4recov";
 const RECLAIMING: &str = "v4old";
 
 /// Prepares a start of Ganesha. Returns the folder of its records, and a write verifier that is new.

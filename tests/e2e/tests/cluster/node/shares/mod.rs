@@ -138,6 +138,9 @@ fn work_goes_on(server: &Server, claims: &[Claim; 2]) {
             "seconds of pause after {fault}: {:?}",
             claims.each_ref().map(|claim| claim.sh("await_work"))
         );
+        server.note("each workload has made a whole round");
+        server.print_profile();
+        server.note("the fault begins");
     });
     for claim in [two, one] {
         claim.sh("end_work; no_lock_was_lost");
@@ -169,12 +172,14 @@ fn faults(server: &Server, survived: impl Fn(&str)) {
     server.sh("kill -STOP $(ganesha)");
     survived("a hang");
 
-    server.sh("end_pod TERM; nothing_is_left");
+    server.sh("end_pod TERM; remove_endpoint; nothing_is_left");
+    server.note("the pod has unstaged its volumes and ended");
     server.replace();
     survived("a planned move");
 
     server.sh("ip link set $link down; pause 50 'a cut that outlasts the NFS leases'; ip link set $link up");
     survived("a cut of 50 s");
+    server.sh("grace_is_checked_often");
 
     let lost = server.machine();
     server.sh("ip link set $link down; end_pod KILL; ip link delete $link || true");

@@ -1,6 +1,7 @@
 //! The servers of a share on two machines, with the steps that the operator and kubelet would take.
 
 use std::cell::{Cell, RefCell};
+use std::time::UNIX_EPOCH;
 
 use basalt_crds::share::{REPORT_ANNOTATION, REQUEST_ANNOTATION, Report, STATE_ANNOTATION};
 use basalt_wait::until;
@@ -17,6 +18,8 @@ pub(super) struct Server<'a> {
     term: Cell<usize>,
     revision: Cell<u64>,
     clients: RefCell<Value>,
+    /// The steps of the test since the last profile, each with its Unix time.
+    steps: RefCell<Vec<(f64, String)>>,
 }
 
 impl<'a> Server<'a> {
@@ -24,8 +27,14 @@ impl<'a> Server<'a> {
     pub(super) fn new(machines: [&'a Machine<'a>; 2], spec: Value) -> Self {
         let companion = Claim::create(machines[0], "fuse", "ext4", json!({"size": "32Mi"}));
         let volumes = [Claim::create(machines[0], "fuse", "xfs", spec), companion];
-        let server =
-            Self { machines, volumes, term: 0.into(), revision: 0.into(), clients: json!({}).into() };
+        let server = Self {
+            machines,
+            volumes,
+            term: 0.into(),
+            revision: 0.into(),
+            clients: json!({}).into(),
+            steps: RefCell::default(),
+        };
         server.annotate(REQUEST_ANNOTATION, &json!({"fileSystem": "xfs", "attach": "fuse"}));
         server.start();
         server
@@ -52,12 +61,36 @@ impl<'a> Server<'a> {
     /// Cuts the machine off from both volumes, and starts a server on the other.
     pub(super) fn replace(&self) {
         self.volumes.iter().rev().for_each(Claim::cut_off);
+        self.note("the volumes are detached");
         self.term.update(|term| term + 1);
         self.machine().await_connections(0);
         for volume in &self.volumes {
             Claim { machine: self.machine(), ..volume.clone() }.admit(false);
         }
+        self.note("the volumes are attached");
         self.start();
+    }
+
+    /// Adds a step to the next profile.
+    pub(super) fn note(&self, step: &str) {
+        self.steps.borrow_mut().push((UNIX_EPOCH.elapsed().unwrap().as_secs_f64(), step.to_owned()));
+    }
+
+    /// Prints the noted steps and those of the servers, in seconds since the first note.
+    pub(super) fn print_profile(&self) {
+        let mut steps = self.steps.take();
+        let began = steps[0].0;
+        for log in self.machines.map(|machine| machine.sh("server_steps")) {
+            steps.extend(log.lines().filter_map(|line| {
+                let (time, step) = line.split_once(' ')?;
+                Some((time.parse::<f64>().ok()?, step.to_owned()))
+            }));
+        }
+        steps.retain(|step| step.0 >= began.floor());
+        steps.sort_by(|left, right| left.0.total_cmp(&right.0));
+        for (time, step) in steps {
+            eprintln!("{:7.1} s  {step}", time - began);
+        }
     }
 
     pub(super) fn await_report(&self, holds: impl Fn(&Report) -> bool) {
@@ -89,6 +122,7 @@ impl<'a> Server<'a> {
             "start_pod $index basalt-csi share --node=$NODE --endpoint=csi.sock --kubeconfig=kubeconfig \
              --volume={volume} --pod={pod} --state-dir=$PWD/shares/{volume}"
         ));
+        self.note("the pod is started");
         self.await_report(|report| report.serving);
     }
 

@@ -36,6 +36,23 @@ start_plain_pod() {
             Access_Type = RW; FSAL { Name = VFS; } }" >plain.conf
     start_pod "$1" ganesha.nfsd -F -L STDERR -f "$PWD/plain.conf" -p "$PWD/plain.pid"
 }
+# Refuses connections, as kube-proxy does for a Service without a pod. Nothing listens on the test's own tap0.
+remove_endpoint() {
+    nft "flush chain ip service guests
+        add rule ip service guests ip daddr 10.96.0.1 tcp dport 2049 dnat to 10.66.0.1:20490"
+}
+# Prints the steps of this machine's servers, each after its Unix time. Ganesha logs whole seconds.
+server_steps() {
+    local time text steps='Starting|IN GRACE|SERVER INITIALIZED|reclaim complete'
+    [ -e share.log ] || return 0
+    sed -nE -e 's#^([0-9-]+T[0-9:.]+Z) .*the share has changed#\1 supervisor:#p' \
+        -e "/$steps/"'s#^(..)/(..)/(....) ([0-9:]{8}) .*:EVENT : *#\3-\2-\1T\4 Ganesha: #p' share.log |
+        uniq -f 1 | while read -r time text; do echo "$(date -d "$time" +%s.%N) $text"; done
+}
+# Without grace.c, Ganesha checks a grace period twice at its start and then every 10 s: six times at most.
+grace_is_checked_often() {
+    awk '/Now IN GRACE/ { count = 0 } /check grace/ && ++count > 6 { seen = 1 } END { exit !seen }' share.log
+}
 supervisor() { pgrep -P "$(<share.pid)"; }
 ganesha() { pgrep -P "$(supervisor)" ganesha; }
 cut_api() {
