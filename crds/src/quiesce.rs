@@ -15,12 +15,20 @@ pub const MODE_ANNOTATION: &str = "basalt.storage/quiesce";
 pub const OUTCOME_ANNOTATION: &str = "basalt.storage/quiesced";
 /// Annotation of a Volume with the [`Request`] as JSON.
 pub const REQUEST_ANNOTATION: &str = "basalt.storage/quiesce-request";
-/// Prefix of a Volume's annotation with a [`Report`] as JSON. The attachment's host id follows.
+/// Prefix of a Volume's annotation with a [`Report`] as JSON. A host id or a [`client_id`] follows.
 pub const REPORT_PREFIX: &str = "attach.basalt.storage/quiesce-";
 /// Label of a Node whose node service answers requests.
 pub const NODE_LABEL: &str = "attach.basalt.storage/quiesce";
 /// Prefix of a Node's annotation for a volume to which it may be connected. The Volume's name follows.
 pub const CONNECTED_PREFIX: &str = "connected.basalt.storage/";
+
+/// Returns the id under which a node reports as an NFS client. It is the FNV-1a hash of the Node's name,
+/// which may be too long for an annotation's key.
+#[must_use]
+pub fn client_id(node: &str) -> String {
+    let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    format!("nfs-{:016x}", node.bytes().fold(0xcbf2_9ce4_8422_2325, mix))
+}
 
 /// Treatment of a mounted volume before its snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,6 +106,8 @@ pub enum Step {
     Freeze,
     /// Thaw it, because the snapshot is taken.
     Thaw,
+    /// Write the caches of a share's NFS clients back to its server. This step comes before `Sync`.
+    SyncClients,
 }
 
 /// A node's answer.
@@ -132,7 +142,7 @@ impl Report {
 pub enum State {
     /// The sync is under way.
     Syncing,
-    /// All writes from before the request have reached the volume.
+    /// All writes from before the request have reached the volume, or an NFS client's server.
     Synced,
     /// The node has not mounted the volume for writing.
     Unmounted,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use basalt_crds::Volume;
 use basalt_crds::quiesce::{Mode, OUTCOME_ANNOTATION, REPORT_PREFIX, REQUEST_ANNOTATION, Request, Step};
 use basalt_model::{Mutation, SnapshotName};
-use basalt_plan::quiesce::{Outcome, Writer};
+use basalt_plan::quiesce::{Outcome, Writer, require_server, writing_clients};
 use basalt_plan::{Rejection, RejectionKind};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Node;
@@ -157,6 +157,16 @@ impl Quiescer {
                 }
             });
         }
+        for client in writing_clients(volume) {
+            let named = ListParams::default().fields(&format!("metadata.name={client}"));
+            writers.extend(match self.leadership.within(nodes.list(&named)).await? {
+                Ok(found) => Writer::client_on(found.items.first(), &name, &client),
+                Err(error) => {
+                    tracing::warn!(node = client, %error, "cannot read the Node; asking it to sync");
+                    Some(Writer::presumed_client(&name, &client))
+                }
+            });
+        }
         Ok(writers)
     }
 
@@ -196,7 +206,7 @@ pub(crate) struct Session<'a> {
 impl Session<'_> {
     /// Syncs all volumes, and then freezes them if the mode asks for that.
     pub(crate) async fn begin(&mut self) {
-        self.step(Step::Sync).await;
+        join_all(self.volumes.iter_mut().map(|volume| volume.sync(self.runner, &self.id))).await;
         if self.mode == Mode::Freeze {
             self.step(Step::Freeze).await;
         }
@@ -213,8 +223,7 @@ impl Session<'_> {
     }
 
     pub(crate) fn outcome(&self) -> Option<Outcome> {
-        let volumes = self.volumes.iter().map(|volume| &volume.object);
-        Some(Outcome::of(self.mode, self.writers())?.with_shares(volumes))
+        Outcome::of(self.mode, self.writers())
     }
 
     /// Withdraws the requests, which ends any freeze.
@@ -249,6 +258,15 @@ struct Mounted {
 }
 
 impl Mounted {
+    /// Syncs the volume's NFS clients, if it has any, and then its attached nodes.
+    async fn sync(&mut self, runner: &Quiescer, id: &str) {
+        let began = Instant::now();
+        self.ask(runner, &Request::new(id, Step::SyncClients)).await;
+        self.writers.iter_mut().for_each(|writer| writer.deduct(began.elapsed()));
+        self.ask(runner, &Request::new(id, Step::Sync)).await;
+        require_server(&mut self.writers);
+    }
+
     /// Writes a request, and polls until each writer has answered or timed out.
     async fn ask(&mut self, runner: &Quiescer, request: &Request) {
         let (began, name) = (Instant::now(), self.object.name_any());

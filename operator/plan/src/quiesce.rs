@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use basalt_crds::quiesce::{
-    CONNECTED_PREFIX, Mode, NODE_LABEL, OUTCOME_ANNOTATION, Report, Request, State, Step,
+    CONNECTED_PREFIX, Mode, NODE_LABEL, OUTCOME_ANNOTATION, Report, Request, State, Step, client_id,
 };
 use basalt_crds::volume::Attachment;
 use basalt_crds::{Condition, Conditions, Volume, share};
@@ -19,6 +19,8 @@ pub(crate) const FLUSHED: &str = "WritesFlushed";
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 /// The same for a sync that the node has acknowledged. It is shorter than the timeout of a CSI call.
 const SYNC_TIME_MAX: Duration = Duration::from_secs(45);
+/// The part of that time which the NFS clients of a share may use. Its server has the rest.
+const CLIENT_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// A node that may have cached writes of a volume.
 #[derive(Debug)]
@@ -26,6 +28,9 @@ pub struct Writer {
     /// Names of the volume and the node, for messages.
     title: String,
     host_id: String,
+    /// True for an NFS client, whose only step is `SyncClients`.
+    is_client: bool,
+    sync_time_max: Duration,
     /// Last step that the node has completed.
     done: Option<Step>,
     end: Option<End>,
@@ -43,31 +48,58 @@ impl Writer {
     #[must_use]
     pub fn presumed(volume: &str, attachment: &Attachment) -> Self {
         let title = format!("volume {volume} on node {}", attachment.node);
-        Self { title, host_id: attachment.host_id.clone(), done: None, end: None }
+        let host_id = attachment.host_id.clone();
+        Self { title, host_id, is_client: false, sync_time_max: SYNC_TIME_MAX, done: None, end: None }
+    }
+
+    /// Returns the writer of a share's client whose Node cannot be read.
+    #[must_use]
+    pub fn presumed_client(volume: &str, name: &str) -> Self {
+        let (title, host_id) = (format!("the NFS mount of volume {volume} on node {name}"), client_id(name));
+        Self { title, host_id, is_client: true, sync_time_max: CLIENT_TIME_MAX, done: None, end: None }
     }
 
     /// Returns the writer of an attachment, unless its Node has no connection to the volume.
     #[must_use]
     pub fn on(node: Option<&Node>, volume: &str, attachment: &Attachment) -> Option<Self> {
-        let mut writer = Self::presumed(volume, attachment);
+        if let Some(node) = node {
+            node.metadata.annotations.as_ref()?.get(&format!("{CONNECTED_PREFIX}{volume}"))?;
+        }
+        Some(Self::presumed(volume, attachment).checked(node, NODE_LABEL))
+    }
+
+    /// Returns the writer of a share's client, unless its kernel cannot mount NFS.
+    #[must_use]
+    pub fn client_on(node: Option<&Node>, volume: &str, name: &str) -> Option<Self> {
+        let has_nfs = node.and_then(|node| node.metadata.labels.as_ref()?.get(share::NODE_LABEL));
+        let may_mount = has_nfs.is_none_or(|value| value != "false");
+        may_mount.then(|| Self::presumed_client(volume, name).checked(node, share::NODE_LABEL))
+    }
+
+    /// Fails at once if the node cannot answer. A node service that can has set `label`.
+    fn checked(mut self, node: Option<&Node>, label: &str) -> Self {
         let Some(node) = node else {
-            writer.fail("the Node is gone");
-            return Some(writer);
+            self.fail("the Node is gone");
+            return self;
         };
-        node.metadata.annotations.as_ref()?.get(&format!("{CONNECTED_PREFIX}{volume}"))?;
         let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
         if conditions.any(|it| it.type_ == "Ready" && it.status == basalt_crds::Status::Unknown.as_str()) {
-            writer.fail("the node is unreachable");
-        } else if !node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(NODE_LABEL)) {
-            writer.fail("its node service is too old: finish the upgrade");
+            self.fail("the node is unreachable");
+        } else if !node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(label)) {
+            self.fail("its node service is too old: finish the upgrade");
         }
-        Some(writer)
+        self
+    }
+
+    /// Takes the time that the volume's NFS clients have used off the time for its sync.
+    pub fn deduct(&mut self, used: Duration) {
+        self.sync_time_max = self.sync_time_max.saturating_sub(used).max(ANSWER_TIME_MAX);
     }
 
     /// Returns true if the node has yet to complete the session's present step.
     #[must_use]
     pub fn owes(&self, step: Step) -> bool {
-        self.end.is_none() && self.done != Some(step)
+        self.end.is_none() && self.done != Some(step) && self.is_client == (step == Step::SyncClients)
     }
 
     /// Takes the node's report from the volume, if that could be read. `waited` is the age of the request.
@@ -76,15 +108,18 @@ impl Writer {
             return;
         }
         let report = volume.and_then(|it| Report::of(it, &self.host_id)).filter(|it| it.id == request.id);
-        match (request.step, report.map(|report| report.state)) {
+        let step = if self.is_client { Step::Sync } else { request.step };
+        match (step, report.map(|report| report.state)) {
             (Step::Sync, Some(State::Synced))
             | (Step::Freeze, Some(State::Frozen))
             | (Step::Thaw, Some(State::Thawed)) => self.done = Some(request.step),
             (Step::Sync, Some(State::Unmounted)) => self.end = Some(End::Unmounted),
             (_, Some(State::Failed { message })) => self.fail(&message),
-            (Step::Sync, Some(State::Syncing)) if waited < SYNC_TIME_MAX => (),
+            (Step::Sync, Some(State::Syncing)) if waited < self.sync_time_max => (),
             (Step::Sync, Some(State::Syncing)) => self.fail("the sync did not end in time"),
             _ if waited < ANSWER_TIME_MAX => (),
+            // A node that has unmounted a share no longer watches it.
+            _ if volume.is_some_and(|it| self.has_left(it)) => self.end = Some(End::Unmounted),
             (_, _) if volume.is_none() => {
                 self.fail("the operator could not annotate the Volume: see its log")
             }
@@ -95,6 +130,29 @@ impl Writer {
     /// Goes on without this node. The first reason stays.
     pub fn fail(&mut self, why: &str) {
         self.end.get_or_insert_with(|| End::Failed(why.to_owned()));
+    }
+
+    fn has_left(&self, volume: &Volume) -> bool {
+        self.is_client && !writing_clients(volume).iter().any(|name| client_id(name) == self.host_id)
+    }
+}
+
+/// Returns the names of the nodes that may write to a volume by NFS.
+#[must_use]
+pub fn writing_clients(volume: &Volume) -> Vec<String> {
+    let share = share::State::of(volume).filter(|_| !volume.spec.read_only).unwrap_or_default();
+    share.clients.into_iter().filter(|(_, client)| !client.read_only).map(|(name, _)| name).collect()
+}
+
+/// Voids the syncs of one volume's NFS clients unless its server has synced after them. Their writes may
+/// otherwise be in the cache of a server that was not asked.
+pub fn require_server(writers: &mut [Writer]) {
+    if writers.iter().any(|writer| writer.done == Some(Step::Sync)) {
+        return;
+    }
+    for client in writers.iter_mut().filter(|writer| writer.is_client) {
+        client.done = None;
+        client.fail("its NFS server has not synced: see `kubectl basalt doctor`");
     }
 }
 
@@ -122,22 +180,14 @@ impl Outcome {
             ("NotSynced", explain(writer, "was not synced, so cached writes may be missing"))
         } else if mode != Mode::Freeze {
             ("Synced", format!("{all} synced before the snapshot"))
-        } else if let Some(writer) = writers.iter().find(|it| it.done != Some(Step::Thaw)) {
+        } else if let Some(writer) = writers.iter().find(|it| !it.is_client && it.done != Some(Step::Thaw)) {
             ("NotFrozen", explain(writer, "was synced, but no freeze is confirmed"))
+        } else if writers.iter().any(|it| it.is_client) {
+            ("Frozen", format!("{all} synced, and all but the NFS mounts were frozen during the snapshot"))
         } else {
             ("Frozen", format!("{all} frozen during the snapshot"))
         };
         Some(Self { reason: reason.to_owned(), message })
-    }
-
-    /// Adds a caveat if one of the volumes is a share with writers. Only its server's node was asked.
-    #[must_use]
-    pub fn with_shares<'a>(mut self, volumes: impl IntoIterator<Item = &'a Volume>) -> Self {
-        let mut shares = volumes.into_iter().filter_map(share::State::of);
-        if shares.any(|share| share.clients.values().any(|client| !client.read_only)) {
-            self.message += "; writes to a share that its pods have neither synced nor closed may be missing";
-        }
-        self
     }
 
     /// Returns the value for [`OUTCOME_ANNOTATION`].
@@ -199,15 +249,63 @@ mod tests {
         }
     }
 
+    /// Returns a share with the writer `a`, which reports a state, and the reader `b`.
+    fn shared(state: &str) -> Volume {
+        let clients = json!({"clients": {"a": {}, "b": {"readOnly": true}}}).to_string();
+        let key = "attach.basalt.storage/quiesce-nfs-af63dc4c8601ec8c";
+        let report = json!({"id": "1", "state": state}).to_string();
+        let metadata = json!({"annotations": {share::STATE_ANNOTATION: clients, key: report}});
+        serde_json::from_value(json!({"metadata": metadata, "spec": {"size": "1Gi"}})).unwrap()
+    }
+
+    fn client(name: &str, state: &str, seconds: u64) -> Writer {
+        let (mut writer, request) =
+            (Writer::presumed_client("v", name), Request::new("1", Step::SyncClients));
+        writer.observe(&request, Some(&shared(state)), Duration::from_secs(seconds));
+        writer
+    }
+
     #[test]
-    fn a_share_claims_nothing_for_the_caches_of_its_writers() {
+    fn only_clients_that_can_write_and_answer_are_awaited() {
+        assert_eq!(writing_clients(&shared("")), ["a"]);
+        let is_awaited = |labels: serde_json::Value| {
+            let node: Node = serde_json::from_value(json!({"metadata": {"labels": labels}})).unwrap();
+            Writer::client_on(Some(&node), "v", "a").map(|it| it.owes(Step::SyncClients))
+        };
+        assert_eq!(is_awaited(json!({share::NODE_LABEL: "true"})), Some(true));
+        assert_eq!(is_awaited(json!({share::NODE_LABEL: "false"})), None);
+        assert_eq!(is_awaited(json!({})), Some(false));
+        assert_eq!(client("unpublished", "", 10).end, Some(End::Unmounted));
+        assert!(!after(&[]).owes(Step::SyncClients));
+        assert!(![Step::Sync, Step::Freeze, Step::Thaw].iter().any(|it| client("a", "Synced", 0).owes(*it)));
+    }
+
+    #[test]
+    fn a_late_client_is_named_and_leaves_its_server_the_rest_of_the_time() {
         let synced = after(&[(Step::Sync, r#"{"id":"1","state":"Synced"}"#, 0)]);
-        for read_only in [false, true] {
-            let state = json!({"clients": {"n": {"readOnly": read_only}}}).to_string();
-            let metadata = json!({"annotations": {share::STATE_ANNOTATION: state}});
-            let volume = serde_json::from_value(json!({"metadata": metadata, "spec": {"size": "1Gi"}}));
-            let outcome = Outcome::of(Mode::Sync, [&synced]).unwrap().with_shares([&volume.unwrap()]);
-            assert_eq!(outcome.message.contains("may be missing"), !read_only);
+        for (state, limit) in [("", 10), ("Syncing", 30)] {
+            assert!(client("a", state, limit - 1).owes(Step::SyncClients));
+            let late = client("a", state, limit);
+            assert!(!late.owes(Step::SyncClients));
+            let outcome = Outcome::of(Mode::Sync, [&synced, &late]).unwrap();
+            assert!(outcome.reason == "NotSynced" && outcome.message.contains("on node a"), "{outcome:?}");
+        }
+        let mut server = after(&[]);
+        server.deduct(CLIENT_TIME_MAX);
+        assert_eq!(server.sync_time_max, Duration::from_secs(15));
+    }
+
+    #[test]
+    fn synced_clients_prove_nothing_without_their_server() {
+        for (report, synced, frozen) in [
+            (r#"{"id":"1","state":"Synced"}"#, "Synced", "Frozen"),
+            (r#"{"id":"1","state":"Unmounted"}"#, "NotSynced", "NotSynced"),
+        ] {
+            let mut writers = [after(&[(Step::Sync, report, 0)]), client("a", "Synced", 0)];
+            require_server(&mut writers);
+            assert_eq!(Outcome::of(Mode::Sync, &writers).unwrap().reason, synced);
+            writers[0].done = Some(Step::Thaw);
+            assert_eq!(Outcome::of(Mode::Freeze, &writers).unwrap().reason, frozen);
         }
     }
 

@@ -109,7 +109,7 @@ impl Apiserver {
     pub(super) async fn report_quiesce(
         &self,
         volume: &str,
-        host: Uuid,
+        host: &str,
         report: &quiesce::Report,
     ) -> Result<()> {
         let key = format!("{}{host}", quiesce::REPORT_PREFIX);

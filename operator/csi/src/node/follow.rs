@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_crds::login::LOGINS_LABEL;
-use basalt_crds::quiesce::{NODE_LABEL, Request};
+use basalt_crds::quiesce::{NODE_LABEL, Request, Step};
 use futures::StreamExt;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -47,12 +47,15 @@ pub(super) async fn volumes(node: &Arc<Node>) {
     }
 }
 
-/// Pings the servers of the node's NFS mounts, and cleans up in the `folder` of its own servers.
+/// Pings the servers of the node's NFS mounts, watches for requests to sync those mounts, and cleans up in
+/// the `folder` of its own servers.
 pub(super) async fn shares(node: &Arc<Node>, folder: PathBuf) {
     let mut cleanup: Option<JoinHandle<_>> = None;
+    let mut watchers = quiesce::clients::Watchers::default();
     loop {
         sleep(HEALTH_INTERVAL).await;
         let table = warn("listing the mounts", on_thread(async { mounts::all() }).await).unwrap_or_default();
+        watchers.reconcile(node, &table);
         node.nfs.ping(&table).await;
         if cleanup.as_ref().is_none_or(JoinHandle::is_finished) {
             let (node, folder) = (node.clone(), folder.clone());
@@ -125,7 +128,8 @@ async fn volume(node: Arc<Node>, name: String) {
         tokio::select! {
             Some(volume) = events.next() => {
                 trim_asked.send_replace(volume.as_ref().is_some_and(|it| trim::needs_answer(&node, it)));
-                quiesce_asked.send_replace(volume.as_ref().and_then(Request::of));
+                let request = volume.as_ref().and_then(Request::of);
+                quiesce_asked.send_replace(request.filter(|it| it.step != Step::SyncClients));
                 let now = volume.map(|mut volume| {
                     let status = volume.status.map(|it| (it.sealing_key, [it.paths, it.rdma_paths, it.portals]));
                     (volume.spec.attachments, volume.spec.logins.remove(&node.name), status)

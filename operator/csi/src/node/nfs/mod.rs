@@ -39,6 +39,8 @@ const SOURCE_SUFFIX: &str = ".basalt.storage:/";
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 /// Longest time for which unstaging waits for a server that is away. Then cached writes are given up.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(120);
+/// Longest wait for a sync before a snapshot. Its failure is reported before the operator stops waiting.
+const SYNC_TIME_MAX: Duration = Duration::from_secs(25);
 /// Longest host name (`__NEW_UTS_LEN` in Linux).
 const HOST_NAME_BYTES_MAX: usize = 64;
 
@@ -49,6 +51,8 @@ pub(super) struct Client {
     locks: Locks,
     measurements: Calls<Vec<VolumeUsage>>,
     flushes: Calls<()>,
+    /// Syncs for snapshots. Unstaging must not join one, which may be older than a pod's last write.
+    syncs: Calls<()>,
 }
 
 /// A checked request to mount a share.
@@ -133,6 +137,14 @@ impl<'a> Share<'a> {
 }
 
 impl Client {
+    /// Sends all cached writes to the server, and waits for its replies (`sync_filesystem` in Linux's
+    /// `fs/sync.c`). The server's own sync makes them durable.
+    pub(super) async fn sync(&self, mount: &Mount) -> Result<()> {
+        let point = mount.point.clone();
+        let call = self.syncs.run_anew(mount.number, SYNC_TIME_MAX, move || mounts::flush(&point));
+        call.await.ok_or_else(unanswered)?
+    }
+
     /// Writes the cache back, and unmounts.
     pub(super) async fn unstage(&self, mount: &Mount) -> Result<()> {
         let point = mount.point.clone();
@@ -212,7 +224,8 @@ fn load_module() {
     }
 }
 
-fn volume_of(mount: &Mount) -> Option<&str> {
+/// Returns the volume of a mount, if it is the NFS mount of a share.
+pub(super) fn volume_of(mount: &Mount) -> Option<&str> {
     mount.source.strip_suffix(SOURCE_SUFFIX).filter(|_| mount.file_system == FILE_SYSTEM)
 }
 

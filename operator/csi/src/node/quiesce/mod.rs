@@ -3,6 +3,7 @@
 //! A session lives in one task's memory and always begins with `Sync`. So a request that an operator has
 //! left behind freezes nothing after a restart.
 
+pub(super) mod clients;
 pub(super) mod freezer;
 
 use std::sync::Arc;
@@ -89,16 +90,20 @@ impl Session<'_> {
     }
 
     async fn report(&self, state: State) -> Result<()> {
-        let report = Report::new(self.id, state);
-        let write = || self.node.apiserver.report_quiesce(&self.record.volume, self.record.host_id, &report);
-        for _ in 1..REPORT_ATTEMPTS_MAX {
-            if write().await.is_ok() {
-                return Ok(());
-            }
-            sleep(Duration::from_secs(1)).await;
-        }
-        write().await
+        let host = self.record.host_id.to_string();
+        send(self.node, &self.record.volume, &host, Report::new(self.id, state)).await
     }
+}
+
+async fn send(node: &Node, volume: &str, host: &str, report: Report) -> Result<()> {
+    let write = || node.apiserver.report_quiesce(volume, host, &report);
+    for _ in 1..REPORT_ATTEMPTS_MAX {
+        if write().await.is_ok() {
+            return Ok(());
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+    write().await
 }
 
 /// Writes the cache back. It takes no lock, because a long sync must not hold up the start of a pod.

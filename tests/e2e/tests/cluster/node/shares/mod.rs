@@ -4,6 +4,7 @@
 
 mod data_path;
 mod server;
+mod snapshots;
 
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ pub(crate) fn clients_outlive_their_server(cluster: &Cluster) {
                 let claims = [join(server, new, 0), join(server, old, 1)];
                 only_published_nodes_mount(server, &claims);
                 it_works_as_other_claims(server, &claims);
+                snapshots::flush_open_files(server, &claims);
                 work_goes_on(server, &claims);
                 nothing_hangs_without_a_server(server, &claims);
             });
@@ -92,17 +94,18 @@ fn client(index: usize, read_only: bool) -> Value {
 }
 
 fn only_published_nodes_mount(server: &Server, [one, two]: &[Claim; 2]) {
-    server.publish(json!({"one": client(0, false)}));
+    let (first, second) = (one.machine.name.as_str(), two.machine.name.as_str());
+    server.publish(json!({first: client(0, false)}));
     one.mount();
     one.write();
     let refusal = two.stage().unwrap_err();
     assert!(refusal.message().contains("Connection refused"), "{refusal}");
-    server.publish(json!({"one": client(0, false), "two": client(1, true)}));
+    server.publish(json!({first: client(0, false), second: client(1, true)}));
     two.mount();
     two.verify();
     two.sh("touch $pod/new 2>&1 | grep Read-only");
     two.unmount();
-    server.publish(json!({"one": client(0, false), "two": client(1, false)}));
+    server.publish(json!({first: client(0, false), second: client(1, false)}));
     two.mount();
     two.mount();
 }
