@@ -1,8 +1,10 @@
 //! Copy and comparison of blocks or files (docs/internals/moving.md, "Copying").
 
+use std::cell::{Cell, RefCell};
 use std::time::Instant;
 
 use anyhow::{bail, ensure};
+use futures::future::try_join_all;
 
 use super::image::Image;
 use super::shell::Shell;
@@ -13,6 +15,12 @@ use crate::wait::Progress;
 pub(super) const CHUNK_BYTES: u64 = 1 << 30;
 /// Path that stands for the local image.
 pub(super) const LOCAL: &str = "-";
+/// Most comparisons at a time. Each has only one read in flight, and takes turns between its two sides
+/// (`img_compare` in QEMU's `qemu-img.c`).
+const COMPARISONS_MAX: u64 = 4;
+/// Unit in which they share the data. Less is not worth another start of kubectl and QEMU.
+const PART_BYTES: u64 = 128 << 20;
+const COMPARE: &str = "compare-blocks";
 
 /// Copy from one path of the worker to another.
 pub(super) struct Transfer<'a> {
@@ -35,20 +43,12 @@ impl Transfer<'_> {
     ) -> anyhow::Result<()> {
         let chunks = (0..size.div_ceil(chunk_bytes)).map(|index| index * chunk_bytes);
         let chunks = chunks.map(|offset| (offset, chunk_bytes.min(size - offset)));
-        let (mut progress, began) = (Progress::new(), Instant::now());
-        let mut run = async |pass: &str, verb: &str, (offset, length): (u64, u64)| {
-            let mut show = |line: &str| {
-                let percent = line.split(['(', '.']).nth(1).and_then(|it| it.parse::<u8>().ok());
-                let done = offset + length * u64::from(percent.unwrap_or(0)) / 100;
-                progress.show(&format!("{verb}: {} of {}", bytes(done), bytes(size)));
+        let (progress, began) = (RefCell::new(Progress::new()), Instant::now());
+        let run = async |pass: &str, verb: &str, chunk: (u64, u64)| {
+            let show = |done: u64| {
+                progress.borrow_mut().show(&format!("{verb}: {} of {}", bytes(chunk.0 + done), bytes(size)));
             };
-            let arguments = [pass, self.from, self.to, &offset.to_string(), &length.to_string()];
-            let mut pass = async |server| self.shell.pass(&arguments, server, &mut show).await;
-            let outcome = match self.image {
-                Some(image) => image.serve(self.to == LOCAL, self.shell.socket.as_deref(), pass).await,
-                None => pass(None).await,
-            };
-            anyhow::Ok(outcome?.difference)
+            self.in_parts(pass, chunk, &show).await
         };
         for chunk in chunks.clone().filter(|chunk| chunk.0 >= self.resumed.unwrap_or(0)) {
             run("copy-blocks", "copying", chunk).await?;
@@ -59,17 +59,13 @@ impl Transfer<'_> {
         let is_inherited = |chunk: &(u64, u64)| self.resumed.is_some_and(|at| chunk.0 <= at);
         let rest = chunks.clone().find(|chunk| !is_inherited(chunk)).map(|chunk| (chunk.0, size - chunk.0));
         for chunk in chunks.take_while(is_inherited).chain(rest) {
-            let mut difference = run("compare-blocks", "comparing", chunk).await?;
+            let mut difference = run(COMPARE, "comparing", chunk).await?;
             if difference.is_some() && is_inherited(&chunk) {
                 run("rewrite-blocks", "rewriting", chunk).await?;
-                difference = run("compare-blocks", "comparing", chunk).await?;
+                difference = run(COMPARE, "comparing", chunk).await?;
             }
             if let Some(found) = difference {
-                bail!(
-                    "the copy differs in the {} from byte {} ({found}): is the source in use?",
-                    bytes(chunk.1),
-                    chunk.0
-                );
+                bail!("the copy differs in {found}: is the source in use?");
             }
         }
         drop(progress);
@@ -119,6 +115,51 @@ impl Transfer<'_> {
             eprintln!("kubectl-basalt: the copy takes {}, and the source {}", bytes(target), bytes(source));
         }
         Ok(())
+    }
+
+    /// Runs a pass over a range, and returns the first difference. A comparison is split into parts that run
+    /// at once. `show` gets the number of bytes that are done.
+    async fn in_parts(
+        &self,
+        pass: &str,
+        (offset, length): (u64, u64),
+        show: &dyn Fn(u64),
+    ) -> anyhow::Result<Option<String>> {
+        let count = if pass == COMPARE { COMPARISONS_MAX } else { 1 };
+        let step = length.div_ceil(count).next_multiple_of(PART_BYTES);
+        let done = Cell::new(0);
+        let advance = |more: u64| {
+            done.set(done.get() + more);
+            show(done.get());
+        };
+        let starts = (0..length.div_ceil(step)).map(|index| index * step);
+        let parts = starts.map(|start| self.part(pass, (offset + start, step.min(length - start)), &advance));
+        let differences = try_join_all(parts).await?;
+        Ok(differences.into_iter().flatten().next())
+    }
+
+    /// Runs a pass over one part, and returns its difference. `advance` gets each further number of bytes.
+    async fn part(
+        &self,
+        pass: &str,
+        (offset, length): (u64, u64),
+        advance: &dyn Fn(u64),
+    ) -> anyhow::Result<Option<String>> {
+        let mut reported = 0;
+        let mut show = |line: &str| {
+            let percent = line.split(['(', '.']).nth(1).and_then(|it| it.parse::<u8>().ok());
+            let done = u64::max(reported, length * u64::from(percent.unwrap_or(0)) / 100);
+            advance(done - reported);
+            reported = done;
+        };
+        let arguments = [pass, self.from, self.to, &offset.to_string(), &length.to_string()];
+        let socket = self.shell.socket.as_ref().map(|stem| stem.with_extension(offset.to_string()));
+        let mut run = async |server| self.shell.pass(&arguments, server, &mut show).await;
+        let outcome = match self.image {
+            Some(image) => image.serve(self.to == LOCAL && pass != COMPARE, socket.as_deref(), run).await,
+            None => run(None).await,
+        };
+        Ok(outcome?.difference.map(|found| format!("the {} from byte {offset} ({found})", bytes(length))))
     }
 }
 

@@ -1,20 +1,20 @@
 #!/bin/sh
 # One pass of a move, in its worker: TOKEN PASS SOURCE [TARGET [OFFSET LENGTH]].
 # The path "-" is an NBD server on standard input and output, so all messages go to standard error.
-# With BASALT_SOCKET, that server listens there instead.
+# With BASALT_SOCKET, that server listens at BASALT_SOCKET.OFFSET instead.
 set -eu
 exec 3<&0 4>&1 1>&2
 [ "$1" = "$BASALT_RUN" ] || { echo "another run of this command has taken over"; exit 1; }
 pass=$2 source=$3 target=${4-} offset=${5-} length=${6-}
 scratch=$(mktemp -d)
 trap 'rm -r "$scratch"' EXIT
-result=ok
+result=ok socket=${BASALT_SOCKET:-$scratch/nbd}.$offset
 
 # Prints QEMU's options for the chunk of one side.
 chunk() {
     printf 'driver=raw,offset=%s,size=%s,file.driver=' "$offset" "$length"
     if [ "$1" = - ]; then
-        echo "nbd,file.open-timeout=10,file.server.type=unix,file.server.path=${BASALT_SOCKET:-$scratch/nbd}"
+        echo "nbd,file.open-timeout=10,file.server.type=unix,file.server.path=$socket"
     elif [ -b "$1" ]; then
         echo "host_device,file.filename=$1"
     else
@@ -36,8 +36,8 @@ files() {
 }
 
 if [ -z "${BASALT_SOCKET-}" ] && { [ "$source" = - ] || [ "$target" = - ]; }; then
-    socat -b 262144 "UNIX-LISTEN:$scratch/nbd,accept-timeout=60" STDIO <&3 >&4 &
-    until [ -S "$scratch/nbd" ]; do
+    socat -b 262144 "UNIX-LISTEN:$socket,accept-timeout=60" STDIO <&3 >&4 &
+    until [ -S "$socket" ]; do
         kill -0 $!
         sleep 0.01
     done

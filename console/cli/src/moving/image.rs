@@ -16,6 +16,10 @@ use super::shell::{private_folder, tool};
 
 /// Time for `qemu-nbd` to start, and to end after its client.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(120);
+/// Settings of glibc for `qemu-nbd` (mallopt(3)). Without them, the buffers of its requests go back to the
+/// kernel and are faulted in again, which takes a third of its CPU time.
+const KEEP_BUFFERS: [(&str, &str); 2] =
+    [("MALLOC_MMAP_THRESHOLD_", "33554432"), ("MALLOC_TRIM_THRESHOLD_", "134217728")];
 const QCOW_MAGIC: &[u8] = b"QFI\xfb";
 /// Signatures of files that would be useless as raw data, with their offsets.
 const OTHER_FORMATS: [(&str, usize, &[u8]); 12] = [
@@ -157,7 +161,7 @@ impl Image {
         let socket = shared.map_or(folder.path().join("nbd"), Path::to_owned);
         // A server without a client would outlive a killed plugin, and keep the image locked.
         let mut command = tokio::process::Command::new("setpriv");
-        command.args(["--pdeathsig", "TERM", "qemu-nbd"]);
+        command.args(["--pdeathsig", "TERM", "qemu-nbd"]).envs(KEEP_BUFFERS);
         command.args(["--format", self.format.as_str(), "--socket"]).arg(&socket);
         command.arg(if is_writable { "--discard=unmap" } else { "--read-only" }).arg(&self.path);
         let server = command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).spawn();

@@ -11,7 +11,7 @@ use tokio::process::{ChildStderr, Command};
 
 /// Variable of the worker that tells runs of the plugin apart.
 pub(super) const TOKEN_VARIABLE: &str = "BASALT_RUN";
-/// Variable of a worker on this machine, with the socket of the NBD server.
+/// Variable of a worker on this machine, with the socket of the NBD server. Each pass appends its offset.
 pub(super) const SOCKET_VARIABLE: &str = "BASALT_SOCKET";
 /// Last lines of a pass that an error quotes, and the length at which a line is cut.
 const LINES_MAX: usize = 6;

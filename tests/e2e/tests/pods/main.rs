@@ -9,6 +9,7 @@ mod drains;
 mod driver;
 mod failover;
 mod firewall;
+mod import_speed;
 mod iscsi;
 mod limits;
 mod machines;
@@ -56,6 +57,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     }),
     ("nightly_moving_a_local_volume_survives_kills", |pods| leaves_nothing(pods, moving::a_local_volume)),
     ("nightly_moving_an_image_survives_kills", |pods| leaves_nothing(pods, moving::an_image)),
+    ("nightly_import_speed_is_measured", |pods| leaves_nothing(pods, import_speed::measured)),
     ("nightly_readers_share_a_volume", |pods| leaves_nothing(pods, volumes::read_only_many)),
     ("nightly_a_share_refuses_strangers", |pods| leaves_nothing(pods, shares::strangers)),
     ("nightly_a_share_grows_and_is_copied", |pods| leaves_nothing(pods, shares::grown_and_copied)),

@@ -104,9 +104,9 @@ fn local_volume() -> Value {
     }})
 }
 
-struct Plugin<'a> {
-    pods: &'a Pods,
-    home: &'a Path,
+pub(super) struct Plugin<'a> {
+    pub(super) pods: &'a Pods,
+    pub(super) home: &'a Path,
 }
 
 impl Plugin<'_> {
@@ -149,7 +149,7 @@ impl Plugin<'_> {
         Ok(false)
     }
 
-    fn shell(&self, script: &str) -> Result<String> {
+    pub(super) fn shell(&self, script: &str) -> Result<String> {
         Ok(succeeded(script, &run(self.command(script)?, "")?)?)
     }
 

@@ -166,3 +166,19 @@ async fn the_chunks_of_this_run_are_compared_in_one_pass_up_to_the_last_byte() {
         assert!(error.contains(&format!("from byte {start} ")), "{error}");
     }
 }
+
+#[tokio::test]
+async fn the_parts_of_a_comparison_leave_no_gap_and_have_their_own_sockets() {
+    let (folder, mut shell) = worker("truncate -s 129M from");
+    let shared = tempfile::tempdir().unwrap();
+    let socket = shared.path().join("nbd");
+    shell.words.push(format!("{SOCKET_VARIABLE}={}", socket.display()).into());
+    shell.socket = Some(socket);
+    let image = Image::open(&folder.path().join("from"), None).unwrap();
+    let transfer = Transfer { shell: &shell, from: LOCAL, to: "to", image: Some(&image), resumed: None };
+    for (at, start) in [(128 * MIB - 1, 0), (128 * MIB, 128 * MIB), (129 * MIB - 1, 128 * MIB)] {
+        sh(folder.path(), &format!("rm -f to; truncate -s {at} to; printf x >>to; truncate -s 129M to"));
+        let error = transfer.blocks(image.size, image.size, async |_| Ok(())).await.unwrap_err().to_string();
+        assert!(error.contains(&format!("from byte {start} ")), "{error}");
+    }
+}
