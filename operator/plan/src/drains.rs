@@ -1,6 +1,6 @@
 //! Decisions about one node's guard against `kubectl drain` (docs/internals/drains.md).
 
-use basalt_model::{Cordon, CordonPhase, CordonRequest, FeatureLevel};
+use basalt_model::{Cordon, CordonPhase, CordonRequest, DrainPolicy, FeatureLevel};
 
 use crate::{Event, EventKind};
 
@@ -72,15 +72,17 @@ pub struct Plan {
 pub fn plan(observed: &Observed<'_>) -> Plan {
     let Observed { cordoned, guard, wanted, known, restarting, .. } = observed;
     let is_guarded = *guard == Guard::Running;
+    let policy = if is_tightened(observed) { DrainPolicy::Strict } else { wanted.policy };
     let request = match (*known, *cordoned) {
         (Err(_), _) | (Ok(None), false) => None,
         (Ok(known), true) => {
             let is_current = known.is_some_and(|cordon| {
-                (cordon.policy, &cordon.members) == (wanted.policy, &wanted.members)
+                (cordon.policy, &cordon.members) == (policy, &wanted.members)
                     && cordon.phase != CordonPhase::Returning
                     && (is_guarded || cordon.phase == CordonPhase::Released)
             });
-            (!is_current).then(|| Request::Set(CordonRequest { unguarded: !is_guarded, ..wanted.clone() }))
+            (!is_current)
+                .then(|| Request::Set(CordonRequest { policy, unguarded: !is_guarded, ..wanted.clone() }))
         }
         (Ok(Some(cordon)), false) => match cordon.phase {
             CordonPhase::Waiting | CordonPhase::Stopping => Some(Request::End),
@@ -114,8 +116,15 @@ pub fn below_level(level: i64) -> Event {
     )
 }
 
-/// Returns the warning about a machine that an autoscaler deletes too early. A new guard would not help: the
-/// autoscaler does not wait for it to start, and a pending pod is evicted whatever its budget says.
+/// Returns true if the policy `Standard` acts as `Strict`. A drained node looks empty, so an autoscaler that
+/// may choose it deletes it without an eviction (the cluster autoscaler's `deleteAsyncEmpty`). The guard must
+/// therefore stay as long as the node has the only copy of anything.
+fn is_tightened(observed: &Observed<'_>) -> bool {
+    observed.removal == Removal::Allowed && observed.wanted.policy == DrainPolicy::Standard
+}
+
+/// Returns the warning about a machine that an autoscaler deletes too early. A new guard would be too late:
+/// Karpenter looks for pods right after it sets its taint (`finalize` in its `controllers/node/termination`).
 fn unguarded_removal(observed: &Observed<'_>, may_stop: bool) -> Option<Event> {
     let note = "an autoscaler is removing this node, and no guard pod holds it back, so data that has no \
                 copy elsewhere will be lost: stop the autoscaler, or keep the machine's disks";
@@ -123,7 +132,8 @@ fn unguarded_removal(observed: &Observed<'_>, may_stop: bool) -> Option<Event> {
         .then(|| warning("DrainUnguarded", note.to_owned()))
 }
 
-fn event(Observed { cordoned, removal, guard, known, .. }: &Observed<'_>) -> Option<Event> {
+fn event(observed: &Observed<'_>) -> Option<Event> {
+    let Observed { cordoned, guard, known, .. } = observed;
     match *known {
         _ if !cordoned && *guard == Guard::Stuck => Some(warning(
             "DrainUnguarded",
@@ -139,10 +149,10 @@ fn event(Observed { cordoned, removal, guard, known, .. }: &Observed<'_>) -> Opt
             let is_fine = !cordoned || (cordon.may_stop() && cordon.warning.is_none());
             let kind = if is_fine { EventKind::Normal } else { EventKind::Warning };
             let mut summary = cordon.summary();
-            if *cordoned && *removal == Removal::Allowed && cordon.warning.is_some() {
+            if !is_fine && is_tightened(observed) {
                 summary.message.push_str(
-                    "; once it is drained, an autoscaler may delete it with its data: set the Node's \
-                     annotations for autoscalers to \"true\", or set drainPolicy to Evict",
+                    "; an autoscaler may delete it once it is drained, so Standard acts as Strict until the \
+                     Node's annotations for autoscalers are \"true\"",
                 );
             }
             // The first verdict follows within a second.
@@ -157,7 +167,7 @@ fn warning(reason: &str, note: String) -> Event {
 
 #[cfg(test)]
 mod tests {
-    use basalt_model::{DrainPolicy, Problem};
+    use basalt_model::Problem;
 
     use super::*;
 
@@ -195,13 +205,33 @@ mod tests {
             warning: Some("it has the only copy".to_owned()),
         };
         assert!(!warns(Removal::Forbidden, Guard::Absent, standard, &cordon));
-        assert!(warns(Removal::Allowed, Guard::Running, standard, &cordon));
         assert!(warns(Removal::Begun, Guard::Absent, evict, &cordon), "before the next verdict");
         (cordon.policy, cordon.warning) = (evict, None);
         assert!(!warns(Removal::Begun, Guard::Absent, evict, &cordon), "the node is empty");
         cordon.obstacle = Some(Problem { reason: "Evicting".into(), message: "m".into() });
         assert!(warns(Removal::Begun, Guard::Absent, evict, &cordon));
         assert!(!warns(Removal::Begun, Guard::Running, evict, &cordon));
+    }
+
+    #[test]
+    fn a_node_that_an_autoscaler_may_choose_keeps_its_guard_for_single_copies() {
+        for cordon in cordons() {
+            let Plan { holds, request, event, .. } = plan(&Observed {
+                cordoned: true,
+                removal: Removal::Allowed,
+                guard: Guard::Running,
+                wanted: CordonRequest::default(),
+                known: Ok(Some(&cordon)),
+                restarting: None,
+            });
+            assert_eq!(!holds, cordon.policy == DrainPolicy::Strict && cordon.may_stop(), "{cordon:?}");
+            if cordon.policy == DrainPolicy::Standard {
+                let strict = CordonRequest { policy: DrainPolicy::Strict, ..CordonRequest::default() };
+                assert_eq!(request, Some(Request::Set(strict)));
+            } else if cordon.phase == CordonPhase::Waiting && cordon.obstacle.is_some() {
+                assert!(event.is_some_and(|it| it.note.contains("autoscaler")));
+            }
+        }
     }
 
     #[test]

@@ -185,11 +185,12 @@ async fn kubectl_drain_is_told_why_and_then_ends(scene: &mut Scene) {
     assert!(said.any(|line| line.starts_with("Warning") && line.contains(WHY)));
     scene.set_spec(&json!({"drainPolicy": "Standard"}));
     scene.pass(true).await;
+    scene.refuses(GUARD, "an autoscaler may delete it");
+    scene.run("annotate --overwrite node n-1 karpenter.sh/do-not-disrupt=true");
+    scene.pass(true).await;
     assert!(said.any(|line| line.contains("it may stop, but it has the only copy of volume data")));
     assert!(drain.wait().unwrap().success());
     assert_eq!((scene.pass(true).await, scene.phase()), (String::new(), "Released".into()));
-    let notices = scene.run("get bsc/basalt -o=jsonpath={.metadata.annotations}");
-    assert!(notices.contains("an autoscaler may delete it"), "{notices}");
 }
 
 async fn the_release_ends_when_the_guard_runs_again(scene: &mut Scene) {
@@ -251,6 +252,7 @@ async fn an_autoscaler_waits_for_the_data_to_move(scene: &mut Scene) {
 async fn an_offered_node_is_held_without_a_budget(scene: &mut Scene) {
     let is_safe = |scene: &Scene| scene.run(&format!("get pod/{GUARD} -o=yaml")).contains("safe-to-evict");
     let with_budget = format!("{GUARD} {GUARD}");
+    scene.run("annotate --overwrite node n-1 karpenter.sh/do-not-disrupt=false");
     scene.set_spec(&json!({"drainPolicy": "Evict"}));
     assert_eq!((scene.pass(true).await, is_safe(scene)), (GUARD.into(), true));
     scene.answers_eviction(GUARD, "?dryRun=All", |said| said.contains("must move the node's data"));
