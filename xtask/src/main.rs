@@ -25,6 +25,7 @@ mod python;
 mod release;
 mod semver;
 mod simulate;
+mod soak;
 mod test;
 mod tidy;
 mod tools;
@@ -67,6 +68,8 @@ enum Task {
     Tidy,
     /// Measure the figures of docs/reference/performance.md
     Bench(bench::Arguments),
+    /// Run PostgreSQL in a pod through faults, then check its data, its backups, space and leaks; needs root
+    Soak(soak::Arguments),
     /// Run simulator seeds
     Simulate(simulate::Arguments),
     /// Build the states that power cuts can leave of pools, import each and compare it with the acknowledged
@@ -132,6 +135,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Arm(arguments) => arm::run(&arguments),
         Task::Tidy => tidy::run(),
         Task::Bench(arguments) => bench::run(&arguments),
+        Task::Soak(arguments) => soak::run(&arguments),
         Task::Simulate(arguments) => simulate::run(&arguments),
         Task::Crash(arguments) => simulate::crash(&arguments),
         Task::Fuzz(arguments) => fuzz::run(&arguments),

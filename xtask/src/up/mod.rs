@@ -28,6 +28,7 @@ use crate::programs::{self, Programs};
 use crate::progress::Progress;
 use examples::Examples;
 use kubernetes::{Kubectl, Object};
+pub(crate) use pods::images::busybox;
 use processes::{CLUSTER, Cluster};
 use state::{Ports, State};
 use supervisor::{Plan, Process};

@@ -4,6 +4,7 @@
     reason = "every error is a failed command or a missed deadline, and ends its test"
 )]
 
+mod containers;
 mod inventory;
 pub mod releases;
 mod workload;
@@ -18,7 +19,7 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-pub use workload::{Claim, Writer};
+pub use workload::{Claim, Writer, until_running};
 
 use crate::cluster::XTASK_ENV;
 use crate::process::{run, succeeded};

@@ -115,7 +115,8 @@ impl Claim {
 
     /// Returns the spec of a pod on one of `nodes`. A file system is used without root, so it works only if
     /// `fsGroup` does.
-    fn pod(&self, nodes: &[&str]) -> Value {
+    #[must_use]
+    pub fn pod(&self, nodes: &[&str]) -> Value {
         let mut mounts = vec![json!({"name": "ledgers", "mountPath": "/ledgers"})];
         mounts.extend((!self.block).then(|| json!({"name": "data", "mountPath": "/data"})));
         let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": nodes}]});
@@ -237,7 +238,7 @@ impl<'a> Writer<'a> {
 }
 
 /// Waits until commands can be run in a pod.
-fn until_running(pods: &Pods, name: &str) -> Result<()> {
+pub fn until_running(pods: &Pods, name: &str) -> Result<()> {
     wait_until(&format!("pod {name} runs"), || {
         let status = &pods.get(&format!("{TESTS}/pods"), name)?["status"];
         ensure!(status["phase"] == "Running", "{status}");

@@ -20,7 +20,7 @@ fn snapshots_outlive_the_operator(pods: &Pods) -> Result<()> {
     let writer = Writer::start(pods, &claim, &["node-3"])?;
     every_minute(pods, &claim, json!({"task": "Snapshot", "retention": {"count": 2}}))?;
     let first = wait_until("a snapshot is asked for", || snapshots(pods)?.pop().context("there is none"))?;
-    kill_operator(pods)?;
+    pods.kill_program("node-1", "basalt-operator")?;
     // The third run begins after these records were acknowledged.
     let records = writer.records()?;
     let kept = wait_until("the third run has replaced the first snapshot", || {
@@ -88,22 +88,6 @@ fn snapshots(pods: &Pods) -> Result<Vec<String>> {
     let own =
         all.iter().map(|it| &it["metadata"]).filter(|it| it["labels"]["basalt.storage/schedule"] == MINUTELY);
     Ok(own.filter_map(|it| it["name"].as_str().map(str::to_owned)).collect())
-}
-
-fn kill_operator(pods: &Pods) -> Result<()> {
-    let mut operators = pods.list("/api/v1/namespaces/basalt/pods")?;
-    operators.retain(|pod| {
-        pod["metadata"]["labels"]["app.kubernetes.io/component"] == "operator"
-            && pod["status"]["phase"] == "Running"
-    });
-    ensure!(!operators.is_empty(), "no operator runs");
-    for pod in operators {
-        let node = pod["spec"]["nodeName"].as_str().context("the pod has no node")?;
-        let id = pod["status"]["containerStatuses"][0]["containerID"].as_str();
-        let id = id.and_then(|id| id.strip_prefix("containerd://")).context("the pod has no container")?;
-        pods.nodes().run(node, &["ctr", "--namespace=k8s.io", "tasks", "kill", "--signal=SIGKILL", id])?;
-    }
-    Ok(())
 }
 
 /// Makes a VolumeSnapshot of a Snapshot, as docs/guide/schedules.md does. Returns a claim's `dataSource`.

@@ -13,16 +13,13 @@ use serde_json::{Value, json};
 
 const CHART: &str = "deploy/helm/basalt";
 const PODS: &str = "/api/v1/namespaces/basalt/pods";
-const PROGRAMS: [&str; 5] =
-    ["basalt-operator", "basalt-control", "basaltd", "basalt-csi", "basalt-initiator"];
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Longest wait of a host for the restart of its daemon.
 const STALL_MAX: Duration = Duration::from_secs(5);
 
 /// Upgrades a cluster of feature level 5 to another image tag and the highest level, while a host writes.
 pub(super) fn between_levels(pods: &Pods) -> Result<()> {
     ensure!(status(pods)?["featureLevel"] == 5, "the cluster was not founded at level 5");
-    tag_all(pods, "next")?;
+    pods.tag_images("next")?;
     let host = Host::start(pods)?;
     upgrade(pods, "image.tag=next,featureLevel=null")?;
     let mut at_rise = None;
@@ -46,7 +43,7 @@ pub(super) fn between_levels(pods: &Pods) -> Result<()> {
 
 /// Upgrades to another tag of the same build.
 pub(super) fn to_tag(pods: &Pods, version: &str) -> Result<()> {
-    tag_all(pods, version)?;
+    pods.tag_images(version)?;
     upgrade(pods, &format!("image.tag={version}"))?;
     wait_until("the upgrade is done", || {
         let status = status(pods)?;
@@ -72,14 +69,14 @@ pub(super) fn timed(pods: &Pods) -> Result<()> {
 pub(super) fn paused_and_taken_back(pods: &Pods) -> Result<()> {
     let before = status(pods)?["version"].as_str().context("no version")?.to_owned();
     let writer = Writer::start(pods, &Claim::new("upgraded"), &["node-2"])?;
-    tag(pods, "basalt-operator", "basalt-operator:bad")?;
+    pods.tag_image("basalt-operator", "basalt-operator:bad")?;
     upgrade(pods, "image.tag=bad")?;
     until_phase(pods, "Paused", "cannot be pulled on")?;
     ensure!(outdated(pods, &before)?.is_empty(), "a pod was stopped without its image");
     // This image answers `--version`, and ends at the driver's flags.
-    tag(pods, "basalt-control", "basalt-csi:bad")?;
-    tag(pods, "basalt-control", "basalt-control:bad")?;
-    tag(pods, "basaltd", "basaltd:bad")?;
+    pods.tag_image("basalt-control", "basalt-csi:bad")?;
+    pods.tag_image("basalt-control", "basalt-control:bad")?;
+    pods.tag_image("basaltd", "basaltd:bad")?;
     until_phase(pods, "Paused", "worse than before the upgrade: csi-controller")?;
     writer.verify()?;
     pods.helm(&["rollback", "basalt"])?;
@@ -182,19 +179,6 @@ fn until_phase(pods: &Pods, phase: &str, words: &str) -> Result<()> {
         ensure!(status["phase"] == phase && status["conditions"].to_string().contains(words), "{status}");
         Ok(())
     })
-}
-
-fn tag_all(pods: &Pods, version: &str) -> Result<()> {
-    PROGRAMS.iter().try_for_each(|program| tag(pods, program, &format!("{program}:{version}")))
-}
-
-/// Gives a program's image another name on the nodes that have it.
-fn tag(pods: &Pods, program: &str, name: &str) -> Result<()> {
-    let (old, new) = (format!("basalt.local/{program}:{VERSION}"), format!("basalt.local/{name}"));
-    for node in Nodes::NAMES.into_iter().filter(|node| program != "basalt-operator" || *node == "node-1") {
-        pods.nodes().run(node, &["ctr", "--namespace=k8s.io", "images", "tag", "--force", &old, &new])?;
-    }
-    Ok(())
 }
 
 /// Returns the members, daemons and node services that have another image tag.

@@ -65,7 +65,7 @@ pub(super) fn provide_previous(state: &State, release: &PreviousRelease) -> Resu
 }
 
 /// Image of workloads. Its entry point only sleeps, so it is the sandbox of every pod too.
-fn busybox(progress: Progress) -> Result<Image> {
+pub(crate) fn busybox(progress: Progress) -> Result<Image> {
     let mut image = Image::new("fixture.local/busybox:1", &["/bin/sleep", "10000d"]);
     let applets = Command::new(BUSYBOX).arg("--list").output().context("cannot run busybox")?;
     for applet in String::from_utf8_lossy(&applets.stdout).lines() {

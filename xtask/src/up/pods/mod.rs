@@ -1,6 +1,6 @@
 //! Cluster of `up --pods`: Basalt from its Helm chart, in the three nodes of [`Nodes`].
 
-mod images;
+pub(super) mod images;
 
 use std::fs::{self, File};
 use std::path::Path;
