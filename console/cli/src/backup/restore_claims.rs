@@ -124,6 +124,9 @@ impl Restorer<'_> {
             let bound = text(&existing["spec"]["volumeName"]);
             row.volume = Some(bound.to_owned());
             return match earlier.find(|volume| name_of(volume) == bound) {
+                Some(volume) if is_superseded(volume, &current) => {
+                    bail!("the claim exists, but the store has newer data: delete it to restore that")
+                }
                 Some(volume) if is_ready(&volume["status"]) => Ok(State::Restored),
                 Some(_) => Ok(State::Restoring),
                 None if matches!(&current[..], [only] if only.description.volume == bound) => {
@@ -186,6 +189,12 @@ impl State {
 fn is_from(volume: &Value, backups: &[BackupInfo]) -> bool {
     let source = text(&volume["spec"]["restore"]["backupId"]);
     backups.iter().any(|backup| source.starts_with(&backup.id.history.to_string()))
+}
+
+/// Returns true if a restored Volume has neither made one of a claim's current backups, nor come from their
+/// histories.
+fn is_superseded(volume: &Value, current: &[BackupInfo]) -> bool {
+    !is_from(volume, current) && current.iter().all(|backup| backup.description.volume != name_of(volume))
 }
 
 /// Returns the newest backup of each volume, by its claim. No namespaces stand for all.
@@ -252,6 +261,18 @@ fn show(rows: &[Row], format: Format) -> anyhow::Result<()> {
 mod tests {
     use super::*;
     use crate::backup::catalogue::tests::backup;
+
+    #[test]
+    fn a_copy_of_an_ancestor_is_superseded_unless_it_made_the_current_backup() {
+        let (ancestor, mut current) = (backup(1, 8), [backup(2, 9)]);
+        current[0].description.volume = "heir".to_owned();
+        for (name, source, expected) in
+            [("standby", ancestor.id, true), ("heir", ancestor.id, false), ("copy", current[0].id, false)]
+        {
+            let volume = json!({"metadata": {"name": name}, "spec": {"restore": {"backupId": source}}});
+            assert_eq!(is_superseded(&volume, &current), expected, "{name}");
+        }
+    }
 
     #[test]
     fn a_volume_belongs_to_the_claim_of_its_newest_backup() {
