@@ -170,7 +170,7 @@ fn faults(server: &Server, survived: impl Fn(&str)) {
     server.sh(
         "for _ in 1 2 3; do await ganesha; kill -KILL $(ganesha); pause 2 'a part of the grace period'; done",
     );
-    survived("three crashes in one grace period");
+    survived("three crashes, 2 s apart");
 
     server.sh("kill -STOP $(ganesha)");
     survived("a hang");

@@ -6,8 +6,11 @@ use super::server::Server;
 use crate::node::claim::Claim;
 use crate::node::{DEADLINE, kubectl};
 
-/// Start of a writer that keeps its file open, since any close would flush it. Periodic writeback is off.
-const WRITE: &str = r#"echo 0 >/proc/sys/vm/dirty_writeback_centisecs
+/// Start of a writer that keeps its file open, since any close would flush it. Periodic writeback is put off.
+/// Without `min_ratio`, a mount that has not written yet may keep no dirty page (`wb_over_bg_thresh` in
+/// Linux's `mm/page-writeback.c`).
+const WRITE: &str = r#"echo 60000 >/proc/sys/vm/dirty_writeback_centisecs
+    echo 20 >/sys/class/bdi/$(mountpoint -d $pod)/min_ratio
     perl -e 'open F, ">", shift or die; syswrite F, "cached" or die; mkdir "open.done"; <STDIN>' \
         $pod/open-$NODE <>open.fifo &>open.log &
     await test -d open.done"#;
