@@ -16,8 +16,10 @@ const FIXED: [&str; 6] = ["vers=4.1", "hard", "timeo=30", "retrans=1", "noresvpo
 const OF_CLIENT: &str = "ac noac actimeo acregmin acregmax acdirmin acdirmax cto nocto lookupcache rdirplus \
     nordirplus rsize wsize nconnect sync async context fscontext defcontext rootcontext";
 /// Names of the options that would lose data or locks in a failover, or contradict the fixed ones.
+/// Other options of NFS 4 are refused too, as the server's file system would not mount with them.
 const REFUSED: &str = "soft softerr softreval nolock local_lock vers nfsvers minorversion timeo retrans \
-    resvport sec xprtsec proto udp rdma port addr";
+    resvport sec xprtsec proto udp rdma port addr bg fg retry clientaddr sharecache nosharecache fsc nofsc \
+    nointr nosoftreval migration nomigration max_connect trunkdiscovery notrunkdiscovery";
 /// Options that change nothing.
 const IMPLIED: [&str; 5] = ["nfsvers=4.1", "tcp", "proto=tcp", "intr", "lock"];
 
@@ -77,7 +79,7 @@ mod tests {
         let mut request = Request::default();
         (request.mount_options, request.file_system) = (vec![given.into(), "soft".into()], "xfs".into());
         assert_eq!(of_server(&request).unwrap(), ["discard", "noatime", "wsync", "dirsync"]);
-        for bad in ["soft", "vers=3", "local_lock=all", "timeo=600"] {
+        for bad in ["soft", "vers=3", "local_lock=all", "timeo=600", "nosharecache"] {
             assert!(client(bad).unwrap_err().message().contains(&format!("remove {bad:?}")));
         }
     }
