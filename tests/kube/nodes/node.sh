@@ -78,9 +78,13 @@ sed 's|https://127.0.0.1|https://10.77.0.1|' kubeconfig >/run/kubeconfig
 
 # Go trades memory for time: it collects garbage less often.
 export GOGC=400
+# containerd listens before it has recovered its containers, and kubelet would end with "server is not
+# initialized yet". It logs this line when the recovery is over.
+recoveries() { grep -sc 'Start streaming server' "logs/$NODE.containerd.log" || true; }
+earlier=$(recoveries)
 containerd --config="$here/containerd.toml" &>>"logs/$NODE.containerd.log" &
-listens_or_is_gone() { [ -S /run/containerd/containerd.sock ] || ! kill -0 "$1"; }
-eventually 300 "containerd listens" listens_or_is_gone $!
+serves_or_is_gone() { [[ -S /run/containerd/containerd.sock && $(recoveries) -gt $earlier ]] || ! kill -0 "$1"; }
+eventually 300 "containerd serves" serves_or_is_gone $!
 kill -0 $!
 # Before kubelet starts, so that no pod of an earlier run comes back with an old image.
 for archive in "$NODE"/images/*; do
