@@ -147,16 +147,16 @@ impl Job {
     /// confirmed pages. Its other pages come from a replica with a confirmed one, which may be the new data.
     async fn roll_back_segment(&self, span: Span, refused: ReplicaMask) -> Result<(), IoError> {
         let readable = self.queue.replica_set().readable();
-        if refused & readable & !self.queue.trusted(span) == 0 {
+        let trusted = readable & self.queue.trusted(span);
+        if refused & readable & !trusted == 0 {
             return self.roll_back_from(span, refused).await;
         }
-        // The relay logs a failure. The replicas must become equal without their answers too.
-        let checks = self.verify(readable, Span::from(span.whole_pages())).await.ok();
+        let checks = self.verify_available(readable, Span::from(span.whole_pages())).await;
         let mut runs: Vec<(Span, ReplicaMask)> = Vec::new();
         for page in span.chunks(PAGE_BYTES) {
-            let confirmed = checks.as_ref().map_or(0, |checks| checks.confirmed(page));
-            let sources =
-                [confirmed & refused, confirmed].into_iter().find(|mask| *mask != 0).unwrap_or(refused);
+            let confirmed = checks.confirmed(page);
+            let choices = [confirmed & refused, confirmed, trusted & refused, trusted];
+            let sources = choices.into_iter().find(|mask| *mask != 0).unwrap_or(refused);
             match runs.last_mut() {
                 Some((run, mask)) if *mask == sources => run.end = page.end,
                 _ => runs.push((page, sources)),

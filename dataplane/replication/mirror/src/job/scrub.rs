@@ -166,6 +166,12 @@ impl Job {
         self.examine(mask, span, ScrubCall::Verify).await
     }
 
+    /// Same as [`Self::verify`], but leaves out each replica that gives no answer. The relay logs why.
+    pub(super) async fn verify_available(&self, mask: ReplicaMask, span: Span) -> Checks {
+        let answers = self.call(mask, &Call::Scrub(ScrubCall::Verify(span.whole_pages()))).await;
+        Checks { span, replicas: digests(span, answers.unwrap_or_default()).flatten().collect() }
+    }
+
     /// Same as [`Self::verify`], with hashes if there are replicas to compare. An older release has none.
     async fn digest(&self, mask: ReplicaMask, span: Span) -> Result<Checks, CallError> {
         if mask.count_ones() > 1 {
@@ -183,14 +189,8 @@ impl Job {
         span: Span,
         call: fn(Range<u64>) -> ScrubCall,
     ) -> Result<Checks, CallError> {
-        let pages = to_usize(span.bytes().div_ceil(PAGE_BYTES));
         let answers = self.call(mask, &Call::Scrub(call(span.whole_pages()))).await?;
-        let replicas = answers.into_iter().map(|(index, answer)| match answer? {
-            Reply::Checks(checks) if checks.len() == pages => Ok((index, checks.into())),
-            Reply::Digest(digest) if digest.checks.len() == pages => Ok((index, digest)),
-            _ => Err(wrong_reply()),
-        });
-        Ok(Checks { span, replicas: replicas.collect::<Result<_, _>>()? })
+        Ok(Checks { span, replicas: digests(span, answers).collect::<Result<_, _>>()? })
     }
 
     pub(super) fn volume(&self) -> Span {
@@ -228,6 +228,19 @@ fn union(mut ranges: Vec<Range<u64>>, within: Span) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|range| range.start);
     let pages = ranges.into_iter().map(|range| Span::from(range).within(within).whole_pages().into());
     merged(pages).into_iter().map(Span::whole_pages).collect()
+}
+
+/// Reads the states of the pages of a span from each replica's answer.
+fn digests(
+    span: Span,
+    answers: ByReplica<Result<Reply, CallError>>,
+) -> impl Iterator<Item = Result<(usize, Digest), CallError>> {
+    let pages = to_usize(span.bytes().div_ceil(PAGE_BYTES));
+    answers.into_iter().map(move |(index, answer)| match answer? {
+        Reply::Checks(checks) if checks.len() == pages => Ok((index, checks.into())),
+        Reply::Digest(digest) if digest.checks.len() == pages => Ok((index, digest)),
+        _ => Err(wrong_reply()),
+    })
 }
 
 fn wrong_reply() -> CallError {

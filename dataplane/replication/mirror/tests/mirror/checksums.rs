@@ -301,6 +301,25 @@ fn a_rollback_among_replicas_in_doubt_does_not_spread_rot() {
 }
 
 #[test]
+fn a_rollback_does_not_spread_rot_if_a_replica_cannot_verify() {
+    for failing in 1..=3 {
+        serving(async move |rig| {
+            rig.write(5..8, 1).await;
+            rig.settle().await;
+            (1..=3).for_each(|id| rot_unseen(&rig, id, 7, 1));
+            rot_unseen(&rig, 1, 5, 9);
+            rig.start();
+            enable(&rig);
+            rig.sleep(SECOND).await;
+            (1..=3).for_each(|id| rig.replica(id).fault = Some(Fault::Full));
+            rig.replica(failing).fails_to_verify = true;
+            assert_eq!(rig.begin_write(0, 4..7, 2).await, Err(IoError::CapacityExceeded));
+            assert_eq!([1, 2, 3].map(|id| rig.replica(id).blocks[&5]), [1; 3], "{failing}");
+        });
+    }
+}
+
+#[test]
 fn a_refused_write_to_a_lost_page_drops_no_replica() {
     serving(async |rig| {
         enable(&rig);

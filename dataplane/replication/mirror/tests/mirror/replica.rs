@@ -70,6 +70,7 @@ pub(crate) struct State {
     pub(crate) handover: Vec<HandoverPart>,
     /// True for a release that knows neither hashes nor handovers.
     pub(crate) is_old: bool,
+    pub(crate) fails_to_verify: bool,
     pub(crate) is_read_only: bool,
     /// Block that reads as an extent block of ext4.
     pub(crate) extent_block: Option<u64>,
@@ -121,6 +122,9 @@ impl State {
                 _,
             ) if self.is_old => {
                 return Err(CallError::Failed("unknown kind".into()));
+            }
+            (Call::Scrub(ScrubCall::Verify(_)), _) if self.fails_to_verify => {
+                return Err(CallError::Failed("no memory for the table".into()));
             }
             (Call::HandOver(part), _) => self.handover.push(part),
             (_, Some(last)) if last.epoch > session.epoch => return Err(CallError::Superseded(last.epoch)),
