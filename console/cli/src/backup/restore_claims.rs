@@ -18,6 +18,11 @@ use crate::output::{Format, counted, print_json, print_table, table};
 use crate::settings::Settings;
 use crate::wait::{Poll, WaitArguments};
 
+/// Failure of a claim whose volume is not that of its newest backup. Each may have writes that the other
+/// lacks.
+const OTHER_DATA: &str = "the claim exists, and its data may differ from its newest backup: run `backup restore` \
+    with another claim name to compare them; back the claim up before you delete it";
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreClaimsArguments {
     /// The namespaces of the claims
@@ -124,15 +129,13 @@ impl Restorer<'_> {
             let bound = text(&existing["spec"]["volumeName"]);
             row.volume = Some(bound.to_owned());
             return match earlier.find(|volume| name_of(volume) == bound) {
-                Some(volume) if is_superseded(volume, &current) => {
-                    bail!("the claim exists, but the store has newer data: delete it to restore that")
-                }
+                Some(volume) if is_superseded(volume, &current) => bail!(OTHER_DATA),
                 Some(volume) if is_ready(&volume["status"]) => Ok(State::Restored),
                 Some(_) => Ok(State::Restoring),
                 None if matches!(&current[..], [only] if only.description.volume == bound) => {
                     Ok(State::Exists)
                 }
-                None => bail!("the claim exists, and may have other data: delete it to restore it"),
+                None => bail!(OTHER_DATA),
             };
         }
         // A standby of an ancestor has older data, so its promotion is no remedy.
