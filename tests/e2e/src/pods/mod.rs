@@ -31,6 +31,8 @@ pub const STATE_ENV: &str = "BASALT_PODS_STATE";
 pub const TESTS: &str = "/api/v1/namespaces/tests";
 /// API path of Basalt's resources.
 pub const BASALT: &str = "/apis/basalt.storage/v1alpha1";
+/// Taint by which an administrator says that a node is off.
+pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
 
 /// Time in which a condition must come true. Kubernetes waits up to two minutes before it repeats a failed
 /// operation on a volume.

@@ -1,10 +1,9 @@
 //! Pods that move between node-2 and node-3, by plan or because their node fails.
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, TESTS, Writer, wait_until};
+use basalt_e2e::pods::{Claim, OUT_OF_SERVICE, Pods, TESTS, Writer, wait_until};
 
 pub(super) const WORKERS: [&str; 2] = ["node-2", "node-3"];
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
 
 pub(super) fn deleted_and_cordoned(pods: &Pods) -> Result<()> {
     let claim = Claim { access: "ReadWriteOncePod", ..Claim::new("moving") };

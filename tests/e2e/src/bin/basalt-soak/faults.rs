@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use basalt_clock::{Random, SeededRandom};
-use basalt_e2e::pods::{BASALT, Claim, Pods, wait_until};
+use basalt_e2e::pods::{BASALT, Claim, OUT_OF_SERVICE, Pods, wait_until};
 use basalt_kube::Nodes;
 use basalt_wait::pause;
 use rustix::fs::{Mode, OFlags};
@@ -17,7 +17,6 @@ use serde_json::{Value, json};
 use crate::schedule::Fault;
 use crate::{database, samples};
 
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
 /// Time for a rollout or a rebuild.
 const DEADLINE: Duration = Duration::from_secs(600);
 /// Blocks that rot at once. Twice as many may rot between two upgrades, and 64 would evacuate the disk.

@@ -110,8 +110,9 @@ impl Soak<'_> {
         self.check("PostgreSQL has logged no error", database::no_errors(pods));
         self.check("the load stops", database::stop(pods));
         self.check("the chart is drawn", self.draw(&samples, &(began..calm.end)));
-        let level = samples.check_level(calm.start, &mut self.unjudged);
-        self.check("memory, descriptors, series and objects are level", level);
+        if let Some(level) = samples.check_level(calm.start, &mut self.unjudged).transpose() {
+            self.check("memory, descriptors, series and objects are level", level);
+        }
         let verified = database::acknowledged(pods)
             .and_then(|count| database::verify(pods, &database::claim().name, count));
         self.check("the volume has the database", verified);

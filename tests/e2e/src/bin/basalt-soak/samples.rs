@@ -63,8 +63,9 @@ impl Samples {
         self.ready.iter().filter(|((path, _), time)| *path == wanted && **time >= since).count()
     }
 
-    /// Checks that no gauge grows after `calm`. Adds those with too few samples to `unjudged`.
-    pub(crate) fn check_level(&self, calm: f64, unjudged: &mut Vec<String>) -> Result<()> {
+    /// Checks that no gauge grows after `calm`. Adds those with too few samples to `unjudged`, and returns
+    /// `None` if that is all of them.
+    pub(crate) fn check_level(&self, calm: f64, unjudged: &mut Vec<String>) -> Result<Option<()>> {
         let (mut growing, mut short, mut steady) = (Vec::new(), Vec::new(), 0);
         for (name, points) in &self.gauges {
             let noise = if name.ends_with("memory_mib") { NOISE_MIB } else { NOISE_COUNT };
@@ -87,7 +88,7 @@ impl Samples {
             unjudged.push(format!("levelness of {}", short.join(", ")));
         }
         ensure!(growing.is_empty(), "the medians rise from third to third: {growing:#?}");
-        Ok(())
+        Ok((steady > 0).then_some(()))
     }
 
     fn sample(&mut self, pods: &Pods) -> Result<()> {
