@@ -87,6 +87,14 @@ fn nightly_a_zoned_disk_is_an_ordinary_one_under_both_drivers(#[case] kernel: Ke
     passes(guest, &script(&["storage-node.sh", "zoned.sh"]));
 }
 
+#[test]
+#[ignore = "boots a guest and needs built programs; the nightly tests run it"]
+fn nightly_json_rpc_serves_a_pcie_disk_over_rdma() {
+    let (image, dir) = (image(), tempfile::tempdir().unwrap());
+    let guest = machine(&image, dir.path()).kernel(Kernel::V6_12).iommu().env("ADDRESS", "10.9.0.1");
+    passes(guest, &script(&["rdma.sh", "vfio-rpc.sh"]));
+}
+
 /// Lets the guest's script be a node of `plane`, with one volume of this size.
 fn in_cluster<'a>(guest: Guest<'a>, plane: &'a ControlPlane, size: &str) -> Guest<'a> {
     let cluster = &plane.cluster;
