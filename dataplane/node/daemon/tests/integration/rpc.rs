@@ -274,6 +274,28 @@ fn a_saved_subsystem_with_a_secure_listener_and_any_host_loads() {
     assert_eq!(daemon.call("framework_get_config", json!({ "name": "nvmf" })), before);
 }
 
+#[test]
+fn a_controller_with_the_serial_number_of_another_is_refused_with_the_cause() {
+    let (far, near) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (target, host) = (Daemon::start(far.path(), &[]).unwrap(), Daemon::start(near.path(), &[]).unwrap());
+    target.call("nvmf_create_transport", json!({ "trtype": "vfiouser" }));
+    let controller = |name: &str, serial: &str| {
+        let (nqn, folder) = (format!("{NQN}-{name}"), far.path().join(name));
+        fs::create_dir(&folder).unwrap();
+        target.call("bdev_malloc_create", json!({ "name": name, "block_size": 512, "num_blocks": 8192 }));
+        let subsystem = json!({ "nqn": nqn, "serial_number": serial, "allow_any_host": true });
+        target.call("nvmf_create_subsystem", subsystem);
+        target.call("nvmf_subsystem_add_ns", json!({ "nqn": nqn, "namespace": { "bdev_name": name } }));
+        let at = json!({ "trtype": "vfiouser", "traddr": folder });
+        target.call("nvmf_subsystem_add_listener", json!({ "nqn": nqn, "listen_address": at }));
+        json!({ "name": name, "trtype": "vfiouser", "traddr": folder })
+    };
+    let attach = "bdev_nvme_attach_controller";
+    assert_eq!(host.call(attach, controller("A", "ONE")), json!(["An1"]));
+    host.refuses(attach, controller("B", "ONE"), "An1 has the same model and serial number");
+    assert_eq!(host.call(attach, controller("C", "TWO")), json!(["Cn1"]));
+}
+
 /// The image has each page that is not zero, after its offset. Its store was renamed, and its daemon killed.
 #[test]
 fn the_golden_store_opens_and_a_refused_deletion_leaves_it_served() {

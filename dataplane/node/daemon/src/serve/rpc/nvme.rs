@@ -57,7 +57,12 @@ fn attach(registry: &mut Registry, mut params: Params) -> Answer {
     let attach = Call::new(ATTACH, json!({ "name": name, "trtype": transport, "traddr": address }));
     let add = |(nsid, raw)| {
         let (name, raw) = (format!("{name}n{nsid}"), disks::ordinary(registry, RawDisk::Vfio(raw))?);
-        registry.add_disk(Device::new(name.clone(), Backend::Nvme { attach: attach.clone(), nsid }, raw))?;
+        let device = Device::new(name.clone(), Backend::Nvme { attach: attach.clone(), nsid }, raw);
+        if let Ok(twin) = registry.devices.get(&device.uuid.to_string()) {
+            let cause = format!("{} has the same model and serial number: change one of them", twin.name);
+            return Err(Error::errno(Errno::Exists, cause));
+        }
+        registry.add_disk(device)?;
         Ok(name)
     };
     let added: Answer = opened.map_err(failure).and_then(|all| all.into_iter().map(add).collect());
