@@ -308,7 +308,7 @@ fn every_copy_of_a_snapshot_is_listed_and_only_committed_ones_are_holders() {
     let (_, state) = recovered(&inventories, &request);
     let copies = state.replication(id(4)).unwrap();
     let roles = [1, 2, 3, 4].map(|number| copies.on(&node(number)).map(|copy| copy.role));
-    assert_eq!(roles, [Some(OutOfSync), Some(InSync), Some(InSync), None]);
+    assert_eq!(roles, [Some(OutOfSync), Some(InSync), Some(InSync), Some(OutOfSync)]);
     assert_eq!(copies.block_size, Some(4096));
 }
 
@@ -362,6 +362,26 @@ fn only_a_committed_copy_keeps_a_moved_one_in_the_trash() {
         after[taker - 1].push(copy(4, "daily", FoundKind::SnapshotOf(id(2))));
         let holders = holders_after([copied(), copied(), vec![], vec![]], after);
         assert_eq!((holders.contains(&node(3)), holders.contains(&node(4))), (false, returns));
+    }
+}
+
+#[test]
+fn a_surplus_copy_of_a_snapshot_is_listed_only_beside_a_committed_one() {
+    let copied = || copy(4, "daily", FoundKind::CopiedSnapshot);
+    let taken = || copy(4, "daily", FoundKind::SnapshotOf(id(2)));
+    let (mut before, mut request) = cluster([vec![copied()], vec![copied()], vec![]]);
+    request.objects = None;
+    give_orders(&mut before, &request);
+    for (surplus, deleted, has_holder) in
+        [(copied(), true, true), (taken(), true, true), (taken(), false, true), (taken(), false, false)]
+    {
+        let held = Vec::from_iter(has_holder.then(copied));
+        let (mut after, _) = cluster([held, vec![], vec![FoundCopy { deleted, ..surplus }]]);
+        after.iter_mut().for_each(|(node, found)| found.orders.clone_from(&before[node].orders));
+        let (_, state) = recovered(&after, &request);
+        let listed = state.replication(id(4)).unwrap();
+        assert_eq!(listed.on(&node(3)).map(|entry| entry.role.is_member()), has_holder.then_some(false));
+        assert_eq!(listed.internal.copies, 2);
     }
 }
 

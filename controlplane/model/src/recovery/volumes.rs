@@ -155,6 +155,22 @@ impl Recovery<'_> {
         Ok(())
     }
 
+    /// Lists the remaining copies of a snapshot as out of sync, as far as there is room. The scheduler then
+    /// reuses or deletes them. No deletion or purge would reach an unlisted copy. Without a committed copy
+    /// they are left alone, because one of them may be the only content.
+    fn add_surplus(&self, evidence: &Evidence<'_>, copies: &mut Copies) -> Result<(), InvalidName> {
+        let Some(replication) = &mut copies.replication else { return Ok(()) };
+        if evidence.places.keys().all(|node| committed_copy(evidence, replication, node).is_none()) {
+            return Ok(());
+        }
+        for (node, place) in evidence.places.iter().filter(|(_, place)| place.found.is_some()) {
+            if replication.on(node).is_none() && replication.replicas.len() < ReplicaId::PER_VOLUME_MAX {
+                replication.add(self.placement(node, place)?, ReplicaRole::OutOfSync);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns true if a snapshot can list one more copy. A full list drops an entry without a committed copy
     /// in use, at best one whose node is known to have nothing.
     fn make_room(&self, evidence: &Evidence<'_>, replication: &mut Replication) -> bool {
@@ -183,7 +199,7 @@ impl Recovery<'_> {
         let mut replication = Replication::new(links, Stage::Running, Bytes(evidence.size()), block_size);
         replication.add(best.clone(), ReplicaRole::InSync).internal.provisioned = true;
         for (node, place) in evidence.places.iter().filter(|(node, _)| **node != best.node) {
-            // A removed replica is in its pool's trash already.
+            // A copy in its pool's trash is surplus, and does not raise the number to keep.
             let Some(copy) = place.found.filter(|copy| evidence.is_deleted() || !copy.deleted) else {
                 continue;
             };
@@ -365,6 +381,7 @@ impl Recovery<'_> {
         let taken_at = taken.map_or(self.now, |(_, time)| time);
         let (size, count) = (Bytes(evidence.size()), copies.count());
         copies.replication.iter_mut().for_each(|replication| replication.internal.copies = count);
+        self.add_surplus(evidence, &mut copies)?;
         // The desired state of a volume lists its snapshots, the oldest first. Their epochs were issued in
         // that sequence too.
         let created =
