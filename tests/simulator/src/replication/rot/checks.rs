@@ -155,7 +155,7 @@ impl World {
         lines.join("\n    ")
     }
 
-    fn integrity(&self, node: usize, id: VolumeId) -> Option<IntegrityReport> {
+    pub(super) fn integrity(&self, node: usize, id: VolumeId) -> Option<IntegrityReport> {
         self.nodes[node].report()?.volumes.into_iter().find(|copy| copy.id == id)?.integrity
     }
 
