@@ -14,6 +14,15 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 /// Whole states are compared at one in this many observations.
 const WHOLE_STATES_EVERY: u64 = 16;
 
+/// Replica as one revision lists it.
+#[derive(Debug, Clone, Copy)]
+struct Listing {
+    revision: Revision,
+    role: ReplicaRole,
+    /// True if the replica is lost, or its volume has full redundancy without it.
+    is_dispensable: bool,
+}
+
 /// Checker of the invariants: records what the members show, and compares it.
 #[derive(Debug)]
 pub struct Oracle {
@@ -29,8 +38,8 @@ pub struct Oracle {
     pub(crate) retained: Retained,
     /// Identities of volumes and places of their data, which never change.
     identities: BTreeMap<VolumeId, (VolumeIdentity, Placement)>,
-    /// Role of each replica of a volume, with the last revision that has listed it.
-    roles: BTreeMap<(VolumeId, ReplicaId), (Revision, ReplicaRole)>,
+    /// Last listing of each replica of a volume.
+    replicas: BTreeMap<(VolumeId, ReplicaId), Listing>,
     /// The highest revision that any client, daemon or watcher was told about.
     pub told: Revision,
     /// How often the cluster changed its leader.
@@ -62,7 +71,7 @@ impl Oracle {
             deletions_begun: BTreeMap::new(),
             retained: Retained::default(),
             identities: BTreeMap::new(),
-            roles: BTreeMap::new(),
+            replicas: BTreeMap::new(),
             told: Revision(0),
             elections: 0,
         }
@@ -129,7 +138,13 @@ impl Oracle {
     /// Returns the last committed role of a replica. For a deleted one, that is its role just before the
     /// command that deleted it.
     pub fn last_role(&self, volume: VolumeId, replica: ReplicaId) -> Option<ReplicaRole> {
-        self.roles.get(&(volume, replica)).map(|(_, role)| *role)
+        self.replicas.get(&(volume, replica)).map(|last| last.role)
+    }
+
+    /// Returns true if the last revision that lists a replica is later than `since`, and shows the replica as
+    /// lost or its volume as fully redundant without it.
+    pub fn was_dispensable(&self, volume: VolumeId, replica: ReplicaId, since: Revision) -> bool {
+        self.replicas.get(&(volume, replica)).is_some_and(|last| last.revision > since && last.is_dispensable)
     }
 
     fn observe_status(&mut self, status: &Status) -> Result<(), Violation> {
@@ -154,7 +169,7 @@ impl Oracle {
             EventKind::Volume(volume) => {
                 self.issued(volume.epoch, volume.id)?;
                 self.recognised(volume)?;
-                self.note_roles(event.revision, volume);
+                self.note_replicas(event.revision, volume);
                 if matches!(volume.lifecycle, Lifecycle::Deleting(_)) {
                     self.deletion_begun(volume.id, &volume.name)?;
                 }
@@ -187,12 +202,15 @@ impl Oracle {
         }
     }
 
-    /// Records the roles of a volume's replicas. A member that lags or restarts repeats older revisions.
-    fn note_roles(&mut self, revision: Revision, volume: &Volume) {
-        for replica in volume.replication.iter().flat_map(|all| &all.replicas) {
+    /// Records a volume's replicas. A member that lags or restarts repeats older revisions.
+    fn note_replicas(&mut self, revision: Revision, volume: &Volume) {
+        let Some(all) = &volume.replication else { return };
+        for replica in &all.replicas {
             let key = (volume.id, replica.id);
-            if self.roles.get(&key).is_none_or(|(known, _)| *known < revision) {
-                self.roles.insert(key, (revision, replica.role));
+            if self.replicas.get(&key).is_none_or(|known| known.revision < revision) {
+                let others = all.members().filter(|member| member.id != replica.id).count();
+                let is_dispensable = replica.is_lost() || others >= usize::from(volume.spec.replicas);
+                self.replicas.insert(key, Listing { revision, role: replica.role, is_dispensable });
             }
         }
     }

@@ -266,6 +266,7 @@ impl Volume {
         destroyed: &BTreeSet<(VolumeId, ReplicaId)>,
         oracle: &Oracle,
     ) {
+        let since = before.revision();
         let [before, after] = [before, after].map(|state| {
             let volume = state.volumes().get(&self.id)?;
             Some((volume.replication.as_ref()?, usize::from(volume.spec.replicas)))
@@ -285,6 +286,8 @@ impl Volume {
                 && !destroyed.contains(&(self.id, copy.id))
                 && after.0.get(copy.id).is_none()
                 && !is_faulted(copy.node())
+                // An earlier command of this step may have declared it lost, or restored redundancy.
+                && !oracle.was_dispensable(self.id, copy.id, since)
         };
         let deleted: Vec<_> = before.0.replicas.iter().filter(needed).filter(|_| !whole).collect();
         // A step may span several commands, so a rebuild may have begun or ended since `before`.
