@@ -15,7 +15,7 @@ use basalt_core::Role;
 use basalt_model::recovery::{self, Inventories, Request};
 use basalt_model::{
     Drain, FeatureLevel, LinkKey, MemberId, Mutation, NodeName, Placement, RunningTime, State, Timestamp,
-    Volume, VolumeChange, VolumeId, VolumeState,
+    TrashedData, Volume, VolumeChange, VolumeId, VolumeState,
 };
 use basalt_raft::MemoryDisk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +39,8 @@ pub(super) struct Administrator {
     pub(super) losers: BTreeSet<usize>,
     /// Entries that the trash had before the last restore.
     pub(super) forgotten_trash: BTreeSet<VolumeId>,
+    /// Deleted volumes that had lost copies before the last restore, each with the nodes that had none.
+    pub(super) gone_copies: BTreeSet<(VolumeId, usize)>,
     /// True if the next recovery from the disks also finds the nodes' data directories empty.
     pub(super) loses_directories: bool,
 }
@@ -95,8 +97,34 @@ impl World {
         self.pause_operator()?;
         let (member, copy) = self.administrator.copy.take().expect("a script copies first");
         self.administrator.forgotten_trash = self.state.trash().entries().keys().copied().collect();
+        let lost = self.state.clone();
+        let held_by = |node: usize| {
+            let pool = self.nodes[node].agent()?.pool(pool_name().as_str())?;
+            let ids: BTreeSet<VolumeId> = pool.volumes().into_iter().map(|(id, _)| id).collect();
+            Some((node, ids))
+        };
+        let held: BTreeMap<_, _> = self.living().into_iter().filter_map(held_by).collect();
         self.control.restore(member, copy);
-        self.order_again()
+        self.order_again()?;
+        self.note_gone_copies(&lost, &held);
+        Ok(())
+    }
+
+    /// Notes the copies that a dead disk or a purge has taken from volumes whose deletion is now forgotten.
+    /// `lost` and `held` are the state and the content of each node's pool just before the restore.
+    fn note_gone_copies(&mut self, lost: &State, held: &BTreeMap<usize, BTreeSet<VolumeId>>) {
+        let mut gone = BTreeSet::new();
+        for id in self.state.volumes().keys().filter(|id| !lost.volumes().contains_key(*id)) {
+            let left = held.values().filter(|ids| ids.contains(id)).count();
+            let is_whole = matches!(
+                lost.trash().entries().get(id).map(|entry| &entry.data),
+                Some(TrashedData::Volume(volume)) if left >= usize::from(volume.spec.replicas)
+            );
+            if !is_whole {
+                gone.extend(held.iter().filter(|(_, ids)| !ids.contains(id)).map(|(node, _)| (*id, *node)));
+            }
+        }
+        self.administrator.gone_copies = gone;
     }
 
     /// Destroys all directories, and recovers from the disks of the nodes that run.

@@ -12,7 +12,7 @@ use crate::data::volume::Ask;
 use crate::event;
 use crate::run::Violation;
 use basalt_desired::MirrorPhase;
-use basalt_model::{PoolHealth, ReplicaRole, Volume, VolumeId, VolumeState};
+use basalt_model::{PoolHealth, Replica, ReplicaRole, Volume, VolumeId, VolumeState};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -191,6 +191,18 @@ impl World {
         source.replication.is_none() && self.administrator.forgotten_trash.contains(&source.id)
     }
 
+    /// Returns true for a copy of discarded content that was gone before a restore listed it again. It may
+    /// have been the last one in sync, so it is not replaced until a person adopts the volume and chooses.
+    fn stays_missing(&self, volume: &Volume, node: usize) -> bool {
+        self.is_former(volume)
+            && self.administrator.gone_copies.contains(&(volume.id, node))
+            && volume.replication.as_ref().is_none_or(|all| {
+                // No replica is shown as in sync while the set is unverified.
+                all.as_shown(volume.epoch).members().next().is_none()
+                    && all.on(&node_name(node)).is_some_and(Replica::is_lost)
+            })
+    }
+
     fn is_placed(&self, roles: &Roles) -> bool {
         roles.replicas.iter().all(|(node, role)| {
             *role == ReplicaRole::InSync
@@ -214,7 +226,11 @@ impl World {
         // Users of objects keep the default retention. All others wait for the end of a short one.
         let trash =
             self.state.trash().on(&name).filter(|entry| self.objects.is_some() && entry.purge.is_none());
-        let volumes = self.state.volumes_on(&name).map(|volume| volume.id);
+        let volumes = self
+            .state
+            .volumes_on(&name)
+            .filter(|volume| held.contains(&volume.id) || !self.stays_missing(volume, node))
+            .map(|volume| volume.id);
         let wanted: BTreeSet<VolumeId> =
             volumes.chain(snapshots).chain(trash.map(|entry| entry.id())).collect();
         (held != wanted).then(|| format!("holds {held:?}, not {wanted:?}"))
