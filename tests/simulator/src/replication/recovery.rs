@@ -4,7 +4,7 @@ use super::audit::{Image, check_hot_spots};
 use super::everything::Objects;
 use super::excuses::Damage;
 use super::hosts::REGION_BYTES;
-use super::volume::Roles;
+use super::volume::{Roles, node_number};
 use super::world::World;
 use crate::control::invariants::broken;
 use crate::control::{node_name, pool_name};
@@ -12,7 +12,7 @@ use crate::data::volume::Ask;
 use crate::event;
 use crate::run::Violation;
 use basalt_desired::MirrorPhase;
-use basalt_model::{PoolHealth, Replica, ReplicaRole, Volume, VolumeId, VolumeState};
+use basalt_model::{PoolHealth, Replica, ReplicaRole, Snapshot, Volume, VolumeId, VolumeState};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -166,6 +166,7 @@ impl World {
                     self.state.volumes().values().filter(|clone| clone.restored_from == Some(snapshot.id));
                 let allowed: Vec<_> = clones.chain([source]).flat_map(|volume| volume.placements()).collect();
                 (self.is_apart(source) && snapshot.placements().count() == 1)
+                    || self.makes_up_for_missing(snapshot, source)
                     || (source.placements().all(|at| snapshot.placements().any(|copy| copy == at))
                         && snapshot.placements().all(|copy| allowed.contains(&copy)))
             });
@@ -201,6 +202,17 @@ impl World {
                 all.as_shown(volume.epoch).members().next().is_none()
                     && all.on(&node_name(node)).is_some_and(Replica::is_lost)
             })
+    }
+
+    /// Returns true if a replica of `source` stays missing, and its snapshot has enough copies all the same,
+    /// with one beside each other replica. Copies elsewhere are kept until the volume is whole.
+    fn makes_up_for_missing(&self, snapshot: &Snapshot, source: &Volume) -> bool {
+        let (missing, left): (Vec<_>, Vec<_>) =
+            source.placements().partition(|at| self.stays_missing(source, node_number(&at.node)));
+        source.replication.is_some()
+            && !missing.is_empty()
+            && left.into_iter().all(|at| snapshot.placements().any(|copy| copy == at))
+            && snapshot.placements().count() >= usize::from(source.spec.replicas)
     }
 
     fn is_placed(&self, roles: &Roles) -> bool {
