@@ -94,6 +94,14 @@ impl Sessions {
         }
     }
 
+    /// Marks the sessions that report an unlisted replica of a volume for a reconcile. The state ignores such
+    /// a report while the volume is in the trash, and the daemon does not repeat it.
+    fn note_unlisted(&mut self, id: VolumeId) {
+        for session in self.sessions.values_mut() {
+            session.dirty |= session.observed.as_ref().is_some_and(|seen| seen.unlisted.contains_key(&id));
+        }
+    }
+
     /// Marks a node's session for a reconcile.
     pub(crate) fn note(&mut self, node: &NodeName) {
         if let Some(session) = self.by_node.get(node).and_then(|id| self.sessions.get_mut(id)) {
@@ -524,6 +532,7 @@ impl<D: Disk> Member<D> {
                     self.sessions.note(name);
                 }
                 Change::Volume(id) => {
+                    self.sessions.note_unlisted(*id);
                     let node = self.state.volumes().get(id).map(|volume| volume.placement.node.clone());
                     if let Some(node) = node {
                         self.sessions.note(&node);

@@ -2,6 +2,7 @@
 
 use crate::world::*;
 use basalt_core::*;
+use basalt_desired::UnlistedReplica;
 use basalt_model::*;
 use std::time::Duration;
 
@@ -69,4 +70,23 @@ fn neither_a_leap_of_clocks_nor_a_change_of_leaders_makes_trash_older() {
     assert!(!trash(&mut world).remove(0).purging, "what no leader counted has not passed");
     world.run(MINUTE * 5);
     assert!(trash(&mut world).remove(0).purging);
+}
+
+#[test]
+fn an_unlisted_replica_is_noticed_when_its_volume_leaves_the_trash() {
+    let mut world = with_trash(33);
+    let id = trash(&mut world).remove(0).id;
+    world.mutate("n2", put_node("n2")).unwrap();
+    connect(&mut world, 2, "n2", 8);
+    let leader = world.wait_leader();
+    let mut seen = observed(100);
+    seen.pools.get_mut(&PoolName::new("p").unwrap()).unwrap().id = Some(PoolId::from_random(6));
+    let found = UnlistedReplica { pool: "p".to_owned(), id: ReplicaId(3), block_size: 512, size: 10 << 20 };
+    seen.unlisted.insert(id, found);
+    world.say(leader, 2, NodeMessage::Report(Report { observed: Some(seen), ..full_report(100) }));
+    world.run(Duration::from_secs(1));
+    let Mutation::CreateVolume { name, uid, spec, .. } = create_volume("v", 10) else { unreachable!() };
+    world.mutate("back", Mutation::CreateVolume { name, uid, adopt: Some(id), spec }).unwrap();
+    world.run(Duration::from_secs(1));
+    assert!(world.members[&leader].state().nodes()[&node_name("n2")].observed.unlisted.contains_key(&id));
 }
