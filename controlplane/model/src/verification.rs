@@ -30,6 +30,15 @@ impl Volume {
         };
         self.replication.as_ref()?.newest_set_without(self.epoch, has_moved).ok()
     }
+
+    /// Returns true if a released volume's set stays in doubt although every remaining replica has answered.
+    pub(crate) fn awaits_adoption(&self, level: FeatureLevel) -> bool {
+        let Some(set) = &self.replication else { return false };
+        self.lifecycle == Lifecycle::Released
+            && set.internal.stage == Stage::Verifying
+            && set.replicas.iter().all(|replica| replica.is_lost() || replica.stored(self.epoch).is_some())
+            && self.verified_set(level).is_none()
+    }
 }
 
 impl Replication {

@@ -44,6 +44,7 @@ impl Review<'_> {
         if self.state.awaits_key(volume) {
             return;
         }
+        self.report_doubt(volume);
         if replication.internal.stage == Stage::Verifying {
             return self.steps.extend(volume.verified_set(self.state.level).map(|_| Step::Verify));
         }
@@ -95,6 +96,17 @@ impl Review<'_> {
         } else if has_source {
             self.retire(volume.epoch, &goal, &retained);
             self.place(&goal, &retained, self.host_without_path(&retained));
+        }
+    }
+
+    /// Reports for as long as a released volume waits for a person, because its state does not show that.
+    fn report_doubt(&mut self, volume: &Volume) {
+        const REASON: &str = "SetUnverified";
+        if volume.awaits_adoption(self.state.level) {
+            let message = "its in-sync set is in doubt: adopt it and choose a replica, or delete it";
+            self.report_misplaced(Some(Problem::new(REASON, message)));
+        } else if self.replication.misplaced.as_ref().is_some_and(|problem| problem.reason == REASON) {
+            self.report_misplaced(None);
         }
     }
 

@@ -8,6 +8,7 @@ use crate::node::Problem;
 use crate::placement::{Placement, Selector};
 use crate::replication::{Replica, Replication};
 use crate::snapshot::Snapshot;
+use crate::volume::Volume;
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 use std::time::Duration;
@@ -31,16 +32,30 @@ impl Review<'_> {
             return;
         }
         match state.volumes.get(&snapshot.source).zip(state.replication(snapshot.source)) {
-            Some((volume, source)) => self.follow_volume(snapshot, source, volume.spec.replicas),
+            Some((volume, source)) => self.follow_volume(snapshot, volume, source),
             None => self.maintain_independently(snapshot),
         }
     }
 
-    fn follow_volume(&mut self, snapshot: &Snapshot, source: &Replication, count: u8) {
-        let copies = self.replication;
+    fn follow_volume(&mut self, snapshot: &Snapshot, volume: &Volume, source: &Replication) {
+        let (copies, count) = (self.replication, volume.spec.replicas);
         if copies.internal.copies != count {
             self.steps.push(Step::Copies { count });
         }
+        // The volume's lost replica is not replaced before a person acts, so copies elsewhere make up for it.
+        let is_stalled = snapshot.taken_at.is_some()
+            && source.replicas.iter().any(Replica::is_lost)
+            && volume.awaits_adoption(self.state.level);
+        let goal = Goal {
+            count: count.into(),
+            demand: snapshot.demand(),
+            selector: &volume.spec.selector,
+            spread_label: volume.spec.replica_policy.spread_label.as_deref(),
+            replace_after: self.state.repair.replace_after,
+            copies_data: true,
+        };
+        let retained = if is_stalled { self.retained(&goal) } else { Vec::new() };
+        let is_redundant = is_stalled && self.is_fully_redundant(&goal, &retained);
         let follows = |copy: &Replica| source.at(&copy.placement).is_some();
         let holders = copies.members().filter(|holder| follows(holder) && self.is_available(holder)).count();
         let lacks = |replica: &&Replica| !replica.is_lost() && copies.at(&replica.placement).is_none();
@@ -49,7 +64,8 @@ impl Review<'_> {
         let newest_other =
             copies.replicas.iter().rfind(|copy| !follows(copy)).filter(|_| at_limit).map(|copy| copy.id);
         let in_the_way = |copy: &Replica| {
-            (source.on(copy.node()).is_some() || newest_other == Some(copy.id)) && holders > 0
+            let takes_node = source.on(copy.node()).is_some_and(|replica| !(is_stalled && replica.is_lost()));
+            (takes_node || newest_other == Some(copy.id)) && holders > 0
         };
         let kept = self.kept_for_clones(|copy| !follows(copy) && !in_the_way(copy));
         self.remove_copies(|copy| match follows(copy) {
@@ -57,10 +73,15 @@ impl Review<'_> {
             // replicas stay until the snapshot is committed.
             true => copy.is_lost() && snapshot.taken_at.is_some(),
             false if kept.contains(&copy.id) => false,
+            false if retained.contains(&copy.id) => in_the_way(copy),
+            false if is_redundant => true,
             false => !copy.role.is_member() || copy.is_lost() || holders >= count.into() || in_the_way(copy),
         });
         let lacking: Vec<&Placement> =
             source.replicas.iter().filter(lacks).map(|replica| &replica.placement).collect();
+        if is_stalled && lacking.is_empty() && retained.len() < goal.count {
+            return self.place(&goal, &retained, None);
+        }
         let Some(Placement { node, pool }) = lacking.first() else { return self.report_misplaced(None) };
         if let Some(placement) = lacking.iter().find(|placement| self.state.may_add(self.id, placement)) {
             self.add((*placement).clone(), snapshot.demand());

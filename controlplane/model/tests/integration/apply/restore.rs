@@ -106,6 +106,48 @@ fn the_disks_rank_the_copies_and_the_loser_goes_to_the_trash() {
     assert_eq!(played.state.snapshots()[&item.id].placement.node, node(1), "it moves like any snapshot");
 }
 
+/// A released volume with a snapshot, whose replica on node 1 is lost after a restore.
+fn released_in_doubt() -> (Played, VolumeId) {
+    let mut played = serving(4, 2);
+    played
+        .ask(Mutation::CreateSnapshot { name: snapshot_name(1), uid: None, volume: name(0), adopt: None })
+        .unwrap();
+    let (copy, id) = (played.state.clone(), played.volume().id);
+    played.down = [1].into();
+    restore(&mut played, copy);
+    played.ask(Mutation::ReleaseVolume { name: name(0), uid: None }).unwrap();
+    played.slow = true;
+    played.ask(Mutation::AbandonNode { name: node(1) }).unwrap();
+    played.pass(10);
+    played.slow = false;
+    played.pass(10);
+    (played, id)
+}
+
+#[test]
+fn a_snapshot_is_repaired_while_its_released_volume_waits_for_a_choice() {
+    let (mut played, id) = released_in_doubt();
+    let holders = |state: &State| {
+        nodes_of(state.snapshots().values().next().unwrap().replication.as_ref().unwrap().members())
+    };
+    assert_eq!(holders(&played.state), [0, 2]);
+    played.drain(2, Drain::Node, true);
+    played.pass(10);
+    assert_eq!(holders(&played.state), [0, 3]);
+    assert_eq!(nodes_of(&played.state.volumes()[&id].replication.as_ref().unwrap().replicas), [0, 1]);
+}
+
+#[test]
+fn a_released_volume_says_that_it_waits_for_a_choice_until_it_is_adopted() {
+    let (mut played, id) = released_in_doubt();
+    let set = played.state.volumes()[&id].replication.as_ref().unwrap();
+    assert_eq!(set.misplaced.as_ref().unwrap().reason, "SetUnverified");
+    let spec = replicated(2);
+    played.ask(Mutation::CreateVolume { name: name(0), uid: None, adopt: Some(id), spec }).unwrap();
+    assert_eq!(played.phase(), "Unavailable SetUnverified");
+    assert_eq!(played.replication().misplaced, None);
+}
+
 #[test]
 fn a_replica_that_turns_up_after_the_verification_goes_to_the_trash() {
     let mut played = serving(3, 2);
