@@ -532,10 +532,10 @@ impl<D: Disk> Member<D> {
                     self.sessions.note(name);
                 }
                 Change::Volume(id) => {
-                    self.sessions.note_unlisted(*id);
-                    let node = self.state.volumes().get(id).map(|volume| volume.placement.node.clone());
-                    if let Some(node) = node {
-                        self.sessions.note(&node);
+                    let Some(volume) = self.state.volumes().get(id) else { continue };
+                    self.sessions.note(&volume.placement.node);
+                    if volume.observed.as_ref().is_some_and(VolumeObserved::is_returning) {
+                        self.sessions.note_unlisted(*id);
                     }
                 }
                 // The feature level may have risen, which changes the required protocol and the report fields
