@@ -47,7 +47,7 @@ impl Trash {
         }
     }
 
-    /// Records and logs the volumes that their pools have purged.
+    /// Records and logs the volumes that are gone from their pools.
     pub(crate) fn detect_purges(&self, desired: &DesiredNode, pools: &Pools) {
         let mut trash = self.0.borrow_mut();
         for wanted in &desired.trash {
@@ -57,7 +57,7 @@ impl Trash {
                 tracing::info!(
                     volume = %wanted.volume,
                     pool = wanted.pool,
-                    "a deleted volume was purged because the pool needed its space; it can no longer be restored"
+                    "the copy of a deleted volume is gone: its pool needed the space, or was replaced"
                 );
             }
         }
