@@ -15,7 +15,7 @@ use basalt_core::Role;
 use basalt_model::recovery::{self, Inventories, Request};
 use basalt_model::{
     Drain, FeatureLevel, LinkKey, MemberId, Mutation, NodeName, Placement, RunningTime, State, Timestamp,
-    TrashedData, Volume, VolumeChange, VolumeId, VolumeState,
+    Volume, VolumeChange, VolumeId, VolumeState,
 };
 use basalt_raft::MemoryDisk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +39,8 @@ pub(super) struct Administrator {
     pub(super) losers: BTreeSet<usize>,
     /// Entries that the trash had before the last restore.
     pub(super) forgotten_trash: BTreeSet<VolumeId>,
+    /// Entries of the trash, each with the nodes whose copies a dead disk or a purge for space has taken.
+    pub(super) taken_from_trash: BTreeSet<(VolumeId, usize)>,
     /// Deleted volumes that had lost copies before the last restore, each with the nodes that had none.
     pub(super) gone_copies: BTreeSet<(VolumeId, usize)>,
     /// True if the next recovery from the disks also finds the nodes' data directories empty.
@@ -61,6 +63,7 @@ impl Administrator {
     }
 
     pub(super) fn follow_trash(&mut self, state: &State) {
+        self.taken_from_trash.retain(|(id, _)| state.trash().entries().contains_key(id));
         self.losers
             .retain(|node| state.trash().on(&node_name(*node)).all(|entry| entry.reclaimable.is_none()));
     }
@@ -98,30 +101,34 @@ impl World {
         let (member, copy) = self.administrator.copy.take().expect("a script copies first");
         self.administrator.forgotten_trash = self.state.trash().entries().keys().copied().collect();
         let lost = self.state.clone();
-        let held_by = |node: usize| {
-            let pool = self.nodes[node].agent()?.pool(pool_name().as_str())?;
-            let ids: BTreeSet<VolumeId> = pool.volumes().into_iter().map(|(id, _)| id).collect();
-            Some((node, ids))
-        };
-        let held: BTreeMap<_, _> = self.living().into_iter().filter_map(held_by).collect();
+        let held: BTreeMap<_, _> =
+            self.living().into_iter().filter_map(|node| Some((node, self.held_by(node)?))).collect();
+        let taken = std::mem::take(&mut self.administrator.taken_from_trash);
         self.control.restore(member, copy);
         self.order_again()?;
-        self.note_gone_copies(&lost, &held);
+        self.note_gone_copies(&lost, &held, &taken);
         Ok(())
     }
 
     /// Notes the copies that a dead disk or a purge has taken from volumes whose deletion is now forgotten.
-    /// `lost` and `held` are the state and the content of each node's pool just before the restore.
-    fn note_gone_copies(&mut self, lost: &State, held: &BTreeMap<usize, BTreeSet<VolumeId>>) {
+    /// It takes the state, each pool's content and the trash's losses from just before the restore.
+    fn note_gone_copies(
+        &mut self,
+        lost: &State,
+        held: &BTreeMap<usize, BTreeSet<VolumeId>>,
+        taken: &BTreeSet<(VolumeId, usize)>,
+    ) {
         let mut gone = BTreeSet::new();
         for id in self.state.volumes().keys().filter(|id| !lost.volumes().contains_key(*id)) {
-            let left = held.values().filter(|ids| ids.contains(id)).count();
-            let is_whole = matches!(
-                lost.trash().entries().get(id).map(|entry| &entry.data),
-                Some(TrashedData::Volume(volume)) if left >= usize::from(volume.spec.replicas)
-            );
-            if !is_whole {
-                gone.extend(held.iter().filter(|(_, ids)| !ids.contains(id)).map(|(node, _)| (*id, *node)));
+            let absent: Vec<_> =
+                held.iter().filter(|(_, ids)| !ids.contains(id)).map(|(node, _)| (*id, *node)).collect();
+            let is_purged = lost.trash().entries().get(id).is_none_or(|entry| entry.purge.is_some());
+            let wanted = lost.trash().volume(*id).map_or(0, |volume| usize::from(volume.spec.replicas));
+            let missing = wanted.saturating_sub(held.len() - absent.len());
+            let explained = absent.iter().filter(|copy| taken.contains(*copy)).count();
+            if is_purged || (1..=explained).contains(&missing) {
+                // The restored state may list a replica on a node that it had left before the deletion.
+                gone.extend(absent);
             }
         }
         self.administrator.gone_copies = gone;

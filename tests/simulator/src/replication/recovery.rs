@@ -223,17 +223,22 @@ impl World {
         })
     }
 
+    /// Lists the volumes and snapshots in a node's pool, with those in its trash. `None` if it is not open.
+    pub(super) fn held_by(&self, node: usize) -> Option<BTreeSet<VolumeId>> {
+        let pool = self.nodes[node].agent()?.pool(pool_name().as_str())?;
+        Some(pool.volumes().into_iter().map(|(id, _)| id).collect())
+    }
+
     /// Says how a node differs from the committed state: it must hold its copies, and no others.
     fn disorder(&self, node: usize) -> Option<String> {
         let name = node_name(node);
         let known = self.state.nodes().get(&name).and_then(|node| node.pool(&pool_name()));
-        let pool = self.nodes[node].agent().and_then(|agent| agent.pool(pool_name().as_str()));
-        let Some(pool) = pool
+        let Some(held) = self
+            .held_by(node)
             .filter(|_| self.is_heard(node) && known.is_some_and(|pool| pool.health == PoolHealth::Online))
         else {
             return Some(format!("is not in service: {known:?}"));
         };
-        let held: BTreeSet<VolumeId> = pool.volumes().into_iter().map(|(id, _)| id).collect();
         let snapshots = self.state.snapshots_on(&name).map(|snapshot| snapshot.id);
         // Users of objects keep the default retention. All others wait for the end of a short one.
         let trash =

@@ -341,6 +341,8 @@ impl World {
         let Some(mut report) = self.nodes[node].report() else { return };
         self.note_wraps(node);
         self.add_wear(node, &mut report);
+        let purged = report.trash.iter().filter(|entry| entry.purged);
+        self.administrator.taken_from_trash.extend(purged.map(|entry| (entry.id, node)));
         for copy in &report.volumes {
             let Some(index) = self.volumes.iter().position(|volume| volume.id == copy.id) else { continue };
             let Some(mirror) = copy.replica.as_ref().and_then(|replica| replica.mirror.as_ref()) else {

@@ -93,10 +93,12 @@ enum Mark {
 
 impl Regions {
     pub(super) fn open(&self) -> u64 {
-        self.watched()
-            .iter()
-            .filter(|region| matches!(region.mark.get(), Mark::Open | Mark::Uncertain))
-            .count() as u64
+        self.watched.borrow().iter().filter(|number| self.is_open(**number)).count() as u64
+    }
+
+    pub(super) fn is_open(&self, number: u64) -> bool {
+        let mark = self.all.borrow().get(&number).map(|region| region.mark.get());
+        matches!(mark, Some(Mark::Open | Mark::Uncertain))
     }
 
     fn get(&self, number: u64) -> Rc<Region> {

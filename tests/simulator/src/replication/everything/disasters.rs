@@ -63,8 +63,7 @@ impl World {
                 return Err(broken("no message advises wiping a newer disk", problem.message));
             }
         }
-        let pools = self.nodes.iter().filter_map(|node| node.agent()?.pool(pool_name().as_str()));
-        let held = pools.flat_map(|pool| pool.volumes()).map(|(id, _)| id);
+        let held = (0..self.nodes.len()).filter_map(|node| self.held_by(node)).flatten();
         let mut ids = held.chain(self.objects.iter().flat_map(|objects| objects.by_id().into_keys()));
         let state = &self.state;
         let has_moved = |snapshot: &Snapshot| {

@@ -105,7 +105,7 @@ impl World {
     pub(in crate::replication) fn take_adoptable_rot(&mut self, node: usize) -> Option<SilentRot> {
         let rot = self.silent_rot.as_ref().filter(|rot| rot.node == node)?;
         let pool = self.pool(node)?;
-        let is_adoptable = pool.checksum_stats().open_regions > 0
+        let is_adoptable = pool.is_in_open_region(rot.id, 0)
             && pool.locate_data(rot.id, 0)?.1 == rot.at
             && self.stored(node, rot.id, 0)? == rot.bytes
             && self.integrity(node, rot.id).is_none_or(|found| found.bad == 0);
