@@ -1,6 +1,7 @@
 //! Waits for disks and locks that the previous process may still hold. A process that is stopped finishes its
 //! I/O first. The disks of a killed one are free once the kernel has torn down its rings, which takes some
-//! milliseconds, or as long as a disk hangs.
+//! milliseconds, or as long as a disk hangs. Linux 6.1 also holds a disk for a second after a ring has
+//! unregistered it, even if the process has ended (`io_rsrc_node_ref_zero` in `io_uring/rsrc.c`).
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -13,8 +14,8 @@ use basalt_reactor::{DiskError, Handle};
 
 /// Time for which a command waits for a claim.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which the agent waits. It retries later.
-const AGENT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for which the agent waits. It outlasts the kernel's delay, and the agent retries later.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between two attempts.
 const INTERVAL: Duration = Duration::from_millis(10);
 
@@ -23,7 +24,7 @@ pub(crate) fn open(handle: &Handle, path: &Path, options: &UringOptions) -> Resu
     retry_while_claimed(|| UringDevice::open(handle, path, options), is_claimed)
 }
 
-/// Opens an NVMe disk and waits for its IOMMU group on this thread.
+/// Opens or releases an NVMe disk, and waits for its IOMMU group on this thread.
 pub(crate) fn nvme<T>(open: impl FnMut() -> Result<T, Problem>) -> anyhow::Result<T> {
     retry_while_claimed(open, |opened| matches!(opened, Err(Problem { reason: Reason::DiskInUse, .. })))
         .map_err(refusal)

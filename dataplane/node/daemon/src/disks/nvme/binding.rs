@@ -83,7 +83,7 @@ pub(super) fn check(name: &str, place: &Place, permit: &Permit) -> Result<(), Pr
     if needs_binding(name, place, permit)? {
         let (named, mut others) = (function.named(&permit.disks), function.namespaces());
         others.retain(|namespace| !named.contains(&namespace.nsid));
-        vacancy::claim(function, &others, &[], None)?;
+        vacancy::claim(function, &others, &[], permit)?;
     }
     Ok(())
 }
@@ -98,8 +98,8 @@ pub(super) fn bind(name: &str, place: &Place, permit: &Permit) -> Result<(), Pro
     if !needs_binding(name, place, permit)? {
         return Ok(());
     }
-    let (namespaces, cluster) = (function.namespaces(), permit.owner.as_ref().map(|(cluster, _)| *cluster));
-    let claims = vacancy::claim(function, &namespaces, &function.named(&permit.disks), cluster)?;
+    let namespaces = function.namespaces();
+    let claims = vacancy::claim(function, &namespaces, &function.named(&permit.disks), permit)?;
     let links = entries(&function.machine.path("dev/disk/by-id"), "nvme-").into_iter();
     let links = links.chain(permit.disks.iter().map(PathBuf::from)).filter(|link| link.is_symlink());
     let record = Record {

@@ -5,7 +5,7 @@ use std::io::Write;
 use super::binding::{self, Permit};
 use super::sysfs::Machine;
 use super::{about, requirements};
-use crate::disks::claims::refusal;
+use crate::disks::claims::{self, refusal};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
@@ -51,8 +51,8 @@ pub(crate) fn run(command: Command) -> anyhow::Result<()> {
         }
         Command::Release { disks } => {
             for name in &disks {
-                let released = machine.locate(name).and_then(|place| binding::release(&place.function));
-                released.map_err(about(name)).map_err(refusal)?;
+                let release = || machine.locate(name).and_then(|place| binding::release(&place.function));
+                claims::nvme(|| release().map_err(about(name)))?;
                 writeln!(out, "{name} has the kernel's driver")?;
             }
         }

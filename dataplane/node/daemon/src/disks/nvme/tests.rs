@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, symlink};
+use std::time::{Duration, Instant};
 
 use basalt_lvol::id::ClusterId;
 
@@ -155,6 +156,20 @@ fn use_or_data_of_any_namespace_keeps_the_controller_with_the_kernel() {
         rig.refuses("serial:S1", Reason::DiskHoldsForeignData, "XFS");
         crate::pool::tests::pool_in(Path::new(&rig.path(&name)));
         rig.refuses("serial:S1", of_pool, &name);
+    }
+}
+
+/// Linux 6.1 ends the claim of a closed disk a second late.
+#[test]
+fn a_command_and_a_node_wait_for_a_claim_longer_than_the_kernel_holds_it() {
+    let (rig, name) = (Rig::new(), "serial:S1");
+    let (file, place) = (rig.namespace(1), rig.disks.machine.locate(name).unwrap());
+    file.lock().unwrap();
+    for (owner, seconds_min) in [(None, 4), (Some((ClusterId(Uuid::from_u128(2)), "n1".to_owned())), 1)] {
+        let permit = Permit { owner, disks: vec![name.to_owned()], unsafe_no_iommu: false };
+        let start = Instant::now();
+        assert_eq!(binding::bind(name, &place, &permit).unwrap_err().reason, Reason::DiskInUse);
+        assert!(start.elapsed() > Duration::from_secs(seconds_min) && !rig.was_unbound(NVME));
     }
 }
 

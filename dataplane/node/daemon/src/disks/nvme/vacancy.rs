@@ -13,27 +13,30 @@ use basalt_lvol::{DiskContent, DiskRefusal, PoolDisk, examine};
 use basalt_reactor::{DiskError, DiskOptions, Handle};
 use uuid::Uuid;
 
+use super::binding::Permit;
 use super::sysfs::{Function, Machine, Namespace, attribute, last_name};
 use crate::disks::claims;
 use crate::disks::folders::entries;
 use crate::disks::zoned::RawDisk;
 use crate::reactors::on_this_thread;
 
-/// Claims and reads namespaces. The `named` ones may hold a pool of `cluster`, or of any if there is none;
-/// the others must be blank. Nothing can be mounted while the result lives.
+/// Claims and reads namespaces. The `named` ones may hold a pool of the owner's cluster, or of any for a
+/// command; the others must be blank. Nothing can be mounted while the result lives.
 pub(super) fn claim(
     function: &Function,
     namespaces: &[Namespace],
     named: &[u32],
-    cluster: Option<ClusterId>,
+    permit: &Permit,
 ) -> Result<Vec<PoolDisk>, Problem> {
     check_ports(function)?;
+    let (cluster, is_command) = (permit.owner.as_ref().map(|(cluster, _)| *cluster), permit.owner.is_none());
     let mut claims = Vec::new();
     for Namespace { nsid, path } in namespaces {
         let disk = format!("namespace {nsid} ({})", path.display());
         let (path, name) = (path.clone(), disk.clone());
         let (claim, content) =
-            on_this_thread(async move |handle| read(&handle, &path, &name).await).map_err(failed)??;
+            on_this_thread(async move |handle| read(&handle, &path, &name, is_command).await)
+                .map_err(failed)??;
         match content {
             DiskContent::Blank => {}
             content if named.contains(nsid) => check_content(claim.name.clone(), content, cluster)?,
@@ -52,11 +55,20 @@ pub(super) fn claim(
     }
 }
 
-async fn read(handle: &Handle, path: &Path, name: &str) -> Result<(PoolDisk, DiskContent), Problem> {
+async fn read(
+    handle: &Handle,
+    path: &Path,
+    name: &str,
+    is_command: bool,
+) -> Result<(PoolDisk, DiskContent), Problem> {
     let disk = DiskOptions { read_only: true, ..DiskOptions::default() };
     let options =
         UringOptions { name: path.display().to_string(), uuid: Uuid::nil(), block_size: None, disk };
-    let device = claims::open_later(handle, path, &options).await.map_err(|error| match error {
+    let opened = match is_command {
+        true => claims::open(handle, path, &options),
+        false => claims::open_later(handle, path, &options).await,
+    };
+    let device = opened.map_err(|error| match error {
         UringError::Disk { source: DiskError::InUse, .. } => Problem::new(
             Reason::DiskInUse,
             format!("{name} is mounted or in use: `lsblk` and `fuser` show by what; end that, or name another disk"),
