@@ -140,10 +140,14 @@ impl Devices {
     }
 
     pub(crate) fn check_free(&self, name: &str) -> Result<(), Error> {
-        match self.names.contains_key(name) {
-            true => Err(Error::errno(Errno::Exists, format!("another device is named {name}"))),
-            false => Ok(()),
-        }
+        let Some(other) = self.names.get(name).and_then(|key| self.all.get(key)) else { return Ok(()) };
+        let cause = match other.backend {
+            Backend::Nvme { .. } if other.name != name => {
+                format!("{} has the same UUID, which follows from its model and serial number", other.name)
+            }
+            _ => format!("another device is named {name}"),
+        };
+        Err(Error::errno(Errno::Exists, cause))
     }
 
     pub(super) fn check_new(&self, device: &Device) -> Result<(), Error> {

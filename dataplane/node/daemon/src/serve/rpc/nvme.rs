@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use basalt_desired::NvmeName;
 use basalt_spdk_rpc::{Call, Errno, Error, Params};
 use serde_json::{Value, json};
 
@@ -58,14 +59,13 @@ fn attach(registry: &mut Registry, mut params: Params) -> Answer {
     let add = |(nsid, raw)| {
         let (name, raw) = (format!("{name}n{nsid}"), disks::ordinary(registry, RawDisk::Vfio(raw))?);
         let device = Device::new(name.clone(), Backend::Nvme { attach: attach.clone(), nsid }, raw);
-        if let Ok(twin) = registry.devices.get(&device.uuid.to_string()) {
-            let cause = format!("{} has the same model and serial number: change one of them", twin.name);
-            return Err(Error::errno(Errno::Exists, cause));
-        }
         registry.add_disk(device)?;
         Ok(name)
     };
-    let added: Answer = opened.map_err(failure).and_then(|all| all.into_iter().map(add).collect());
+    let added: Answer = opened.map_err(failure).and_then(|all| match all.is_empty() {
+        true => Err(Error::errno(Errno::NoDevice, format!("{address} has no namespace: create one first"))),
+        false => all.into_iter().map(add).collect(),
+    });
     if added.is_err() {
         close(registry, &name)?;
     }
@@ -76,11 +76,20 @@ fn detach(registry: &mut Registry, mut params: Params) -> Answer {
     let address: Option<String> = params.optional("traddr")?;
     params.tuning(&["trtype"]);
     let name = only_name(params)?;
-    let is_meant = |attach: &Call| address.as_ref().is_none_or(|address| attach.params["traddr"] == *address);
+    let is_meant = |attach: &Call| address.as_deref().is_none_or(|address| is_at(attach, address));
     if !namespaces(registry, Some(&name)).any(|(_, attach)| is_meant(attach)) {
         return Err(missing(&name));
     }
     close(registry, &name).map(|()| true.into())
+}
+
+/// True if the call has attached the controller at this address, in any spelling.
+fn is_at(attach: &Call, address: &str) -> bool {
+    let attached = attach.params["traddr"].as_str().unwrap_or_default();
+    match attach.params["trtype"].as_str() {
+        Some("PCIe") => attached.parse::<NvmeName>() == address.parse::<NvmeName>(),
+        _ => Path::new(attached) == Path::new(address),
+    }
 }
 
 fn close(registry: &mut Registry, name: &str) -> Result<(), Error> {
@@ -125,4 +134,17 @@ fn namespaces<'a>(
 
 fn missing(name: &str) -> Error {
     Error::errno(Errno::NoDevice, format!("bdev_nvme_get_controllers lists no such {name:?}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_matches_in_any_spelling() {
+        let pci = Call::new(ATTACH, json!({ "trtype": "PCIe", "traddr": "0000:5e:00.0" }));
+        assert!(is_at(&pci, "5E:00.0") && !is_at(&pci, "5e:00.1") && !is_at(&pci, "5e"));
+        let socket = Call::new(ATTACH, json!({ "trtype": "VFIOUSER", "traddr": "/run/a" }));
+        assert!(is_at(&socket, "/run/a/") && !is_at(&socket, "/run/A"));
+    }
 }
