@@ -4,8 +4,8 @@
 //! a disk or a replica has a time of its own, with a higher limit.
 //!
 //! Spinning is harmful on a shared core. So a spinning reactor yields regularly, and adds the time that other
-//! threads take from it to a leaky bucket. While that is too full, spinning pauses, with exponential
-//! back-off.
+//! threads take from it to a leaky bucket. When that overflows, it is emptied and spinning pauses, with
+//! exponential back-off.
 
 use std::time::Duration;
 
@@ -24,9 +24,10 @@ const YIELD_ALONE_MAX: Duration = Duration::from_micros(5);
 const TURN_ALONE_MAX: Duration = Duration::from_micros(200);
 /// Lost time that is forgiven at each yield that nobody takes: interrupts and kernel workers need some.
 const LOST_LEAK: Duration = Duration::from_micros(10);
-/// Lost time above which spinning pauses, and the most that is remembered.
+/// Lost time above which spinning pauses.
 const LOST_TOLERATED: Duration = Duration::from_micros(200);
-const LOST_MAX: Duration = Duration::from_millis(2);
+/// Yields that nobody takes after which the back-off ends. They span several time slices of a rival.
+const CALM_YIELDS: u32 = 200;
 /// First and longest pause. A yield may cost another thread's whole time slice, so it must become rare.
 const PAUSE_FIRST: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -48,6 +49,8 @@ pub(crate) struct Spin {
     polled_at: Option<Instant>,
     since_yield: Duration,
     lost: Duration,
+    /// Yields that nobody has taken since the last pause.
+    calm_yields: u32,
     pause: Duration,
     paused_until: Instant,
 }
@@ -61,6 +64,7 @@ impl Spin {
             polled_at: None,
             since_yield: Duration::ZERO,
             lost: Duration::ZERO,
+            calm_yields: 0,
             pause: Duration::ZERO,
             paused_until: Instant::ORIGIN,
         }
@@ -88,7 +92,8 @@ impl Spin {
             return self.lose(now - began, now);
         }
         self.lost = self.lost.saturating_sub(LOST_LEAK);
-        if self.lost.is_zero() {
+        self.calm_yields = self.calm_yields.saturating_add(1);
+        if self.calm_yields >= CALM_YIELDS {
             self.pause = Duration::ZERO;
         }
     }
@@ -111,8 +116,9 @@ impl Spin {
     }
 
     fn lose(&mut self, time: Duration, now: Instant) {
-        self.lost = (self.lost + time).min(LOST_MAX);
+        self.lost += time;
         if self.lost > LOST_TOLERATED {
+            (self.lost, self.calm_yields) = (Duration::ZERO, 0);
             self.pause = (self.pause * 2).clamp(PAUSE_FIRST, PAUSE_MAX);
             self.paused_until = now + self.pause;
             self.times = [Duration::ZERO; 2];
@@ -208,5 +214,12 @@ mod tests {
         }
         let kernel_worker = Rival::AtYield(4, 20);
         assert_eq!(Core::new(LIMIT).wait(Awaited::Answer, 100, kernel_worker).0, 0);
+    }
+
+    #[test]
+    fn interrupts_do_not_prolong_the_pause_after_one_preemption() {
+        let mut core = Core::new(LIMIT);
+        core.spin.lose(Duration::from_millis(3), core.now);
+        assert_eq!(core.wait(Awaited::Answer, 100, Rival::AtYield(4, 20)).0, 0);
     }
 }
