@@ -105,7 +105,8 @@ pub(super) fn checksum_memory(facts: &Facts, findings: &mut Findings) -> Option<
                     &format!("node {}", node.name),
                     &format!("pool {name} has only {} for checksums, which slows random I/O", bytes(limit)),
                     &format!(
-                        "raise the value daemon.checksumMemory, up to {}Mi; see docs/guide/production.md",
+                        "raise the value daemon.checksumMemory, up to {}Mi; a restart of the daemon may do if \
+                         disks were added since its start; see docs/guide/production.md",
                         needed.div_ceil(1 << 20)
                     ),
                 );

@@ -207,8 +207,8 @@ impl Pools {
         // Disks that the pool does not know yet are added by the next job.
         let names: Vec<_> = pool.disks().into_iter().filter_map(|disk| disk.name).collect();
         watches.retain(|watch| names.iter().any(|name| name == watch.path()));
-        let memory = self.shares.borrow_mut().assign_memory(name, pool.capacity(), desired.pools.len());
-        pool.tell(move |pool| pool.set_checksum_memory(memory));
+        let newcomer = Some((name.to_owned(), pool.clone()));
+        self.shares.borrow_mut().divide_memory(newcomer, self.open_pools(), desired.pools.len());
         let hot_bytes = self.hot_bytes_max;
         pool.tell(move |pool| pool.set_hot_bytes_max(hot_bytes));
         cache.follow(&pool);
@@ -258,6 +258,7 @@ impl Pools {
                 not_added.or_else(|| message.map(|message| Problem::new(Reason::DiskNotAdded, message)));
             self.update(&wanted.name, |entry| entry.note_disk(watch, report));
         }
+        self.shares.borrow_mut().divide_memory(None, self.open_pools(), desired.pools.len());
         let unallocated = self.allocate(pool).await.err();
         self.update(&wanted.name, |entry| entry.unallocated = unallocated.is_some());
         let unswitched = chunks::switch(&wanted.name, pool, desired).await.err();

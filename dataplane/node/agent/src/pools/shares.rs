@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use basalt_lvol::Owner;
+use basalt_lvol::{Owner, PoolClient};
 
 use crate::config::AgentConfig;
 
@@ -37,10 +37,30 @@ impl Shares {
         self.owners[*self.owner_of.entry(name.to_owned()).or_insert(idlest)].clone()
     }
 
+    /// Divides the budget anew between a pool that opens and the `open` ones that are unused, as a node's
+    /// disks are claimed one by one. The others keep their memory, whose size is fixed at its first use.
+    pub(super) fn divide_memory(
+        &mut self,
+        opening: Option<(String, PoolClient)>,
+        mut open: Vec<(String, PoolClient)>,
+        pools: usize,
+    ) {
+        open.retain(|(_, pool)| {
+            self.budget > 0 && pool.checksum_stats().memory == 0 && pool.volumes().is_empty()
+        });
+        open.extend(opening);
+        // Small pools come first, so that large ones get what those do not need.
+        open.sort_by_key(|(_, pool)| pool.capacity());
+        self.memory_of.retain(|name, _| open.iter().all(|(other, _)| other != name));
+        for (name, pool) in open {
+            let memory = self.assign_memory(&name, pool.capacity(), pools);
+            pool.tell(move |pool| pool.set_checksum_memory(memory));
+        }
+    }
+
     /// Gives one of so many `pools` the memory that its capacity needs, within an equal part of the budget
-    /// that is left. Pools that are open keep theirs.
-    pub(super) fn assign_memory(&mut self, name: &str, capacity: u64, pools: usize) -> u64 {
-        self.memory_of.remove(name);
+    /// that is left.
+    fn assign_memory(&mut self, name: &str, capacity: u64, pools: usize) -> u64 {
         let left = self.memory_of.values().fold(self.budget, |left, taken| left.saturating_sub(*taken));
         let part = left / pools.saturating_sub(self.memory_of.len()).max(1) as u64;
         let memory = (capacity / DATA_PER_MEMORY).min(part).max(self.memory_min);
@@ -72,7 +92,7 @@ mod tests {
         assert_eq!(shares.assign_memory("large", 8000 * GIB, 3), 7 * GIB / 2);
         assert_eq!(shares.assign_memory("other", 8000 * GIB, 3), 7 * GIB / 2);
         assert_eq!(shares.assign_memory("late", 8000 * GIB, 4), GIB / 4);
-        shares.retain(|name| name != "large");
+        shares.retain(|name| name != "large" && name != "late");
         assert_eq!(shares.assign_memory("late", 8000 * GIB, 3), 7 * GIB / 2);
         assert_eq!(Shares::new(&AgentConfig::default()).assign_memory("large", 8000 * GIB, 1), GIB / 4);
     }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_agent::{
-    DesiredNode, DesiredVolume, DiskHealth, NodeReport, PoolHealth, Provision, Reason, VolumeHealth,
+    AgentConfig, DesiredNode, DesiredVolume, DiskHealth, NodeReport, PoolHealth, Provision, Reason,
+    VolumeHealth,
 };
 use basalt_bdev::{IoError, Lba};
 use basalt_device_mem::{Fault, FaultyDevice, OperationKind};
@@ -304,4 +305,27 @@ fn a_claimed_disk_is_checked_before_its_pool_is_created_and_never_again() {
         let agent = node.start(&handle).await;
         assert_eq!(settled(&handle, &agent).await.pools[0].health, PoolHealth::Online);
     });
+}
+
+#[test]
+fn only_an_unused_pool_shares_its_checksum_memory_with_a_later_one() {
+    for (volumes, expected) in [(Vec::new(), [16_000, 16_000]), (vec![wanted(1, MIB)], [32_000, 1000])] {
+        run(41, move |handle| async move {
+            let node = Node::with_disk("/disk", 64 * MIB);
+            node.disks.borrow_mut().insert("/second".into(), Ok(ram(64 * MIB)));
+            let config =
+                AgentConfig { checksum_memory: 1000, checksum_budget: 32_000, ..AgentConfig::default() };
+            let agent = node.start_with(&handle, config).await;
+            agent.apply(DesiredNode { volumes: volumes.clone(), ..desired(1) }).await.unwrap();
+            let id = settled(&handle, &agent).await.pools[0].id;
+
+            let mut both = DesiredNode { volumes, ..on_disks(2, id, &["/disk"]) };
+            both.pools.extend(on_disks(2, None, &["/second"]).pools);
+            both.pools[1].name = "second".into();
+            agent.apply(both).await.unwrap();
+            settled(&handle, &agent).await;
+            let shares: Vec<_> = agent.pool_counts().iter().map(|pool| pool.checksum_memory).collect();
+            assert_eq!(shares, expected);
+        });
+    }
 }
