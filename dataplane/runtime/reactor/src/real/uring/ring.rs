@@ -16,6 +16,9 @@ use crate::real::epoll::EventFd;
 
 /// Entries that wait for the next submission; a full queue is submitted at once.
 const SUBMISSION_ENTRIES: u32 = 256;
+/// Fewest entries that are submitted before the turn ends, and the longest transfer that causes it.
+const EARLY_ENTRIES_MIN: usize = 4;
+const EARLY_BYTES_MAX: u64 = 16 << 10;
 
 /// Way in which completions come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,6 +80,11 @@ impl Ring {
         self.in_flight += 1;
         self.waiting.push_back(entry);
         self.fill();
+        // A disk must not idle while a burst is prepared. The batches double, so they take few system calls.
+        let queued = self.ring.submission().len();
+        if queued >= EARLY_ENTRIES_MIN && 2 * queued >= self.in_flight && transfer.length <= EARLY_BYTES_MAX {
+            self.flush();
+        }
     }
 
     /// Moves entries into the ring, submitting when it is full.
@@ -241,6 +249,21 @@ mod tests {
         file: File,
     }
 
+    /// Read of a file's second block.
+    fn read_into(part: &libc::iovec, file: &File) -> Transfer {
+        Transfer {
+            fd: file.as_raw_fd(),
+            disk: 0,
+            polled: false,
+            region: None,
+            kind: Kind::Read,
+            offset: 4096,
+            length: 4096,
+            parts: part,
+            parts_len: 1,
+        }
+    }
+
     impl Rig {
         /// None where the kernel or the container has no io_uring; nothing is to be tested then.
         fn new() -> Option<Self> {
@@ -256,17 +279,7 @@ mod tests {
             let region = payload.region();
             let target = &mut payload.buffers_mut()[0];
             let part = libc::iovec { iov_base: target.as_mut_ptr().cast(), iov_len: target.len() };
-            let transfer = Transfer {
-                fd: self.file.as_raw_fd(),
-                disk,
-                polled: false,
-                region,
-                kind: Kind::Read,
-                offset: 4096,
-                length: 4096,
-                parts: &raw const part,
-                parts_len: 1,
-            };
+            let transfer = Transfer { disk, region, ..read_into(&part, &self.file) };
             let opcode = self.ring.registered.entry(&transfer).get_opcode();
             // SAFETY: part and buffer live until the end was reported.
             unsafe { self.ring.start(3, &transfer) };
@@ -277,6 +290,27 @@ mod tests {
             assert_eq!((finished[0].key, finished[0].result), (3, 4096));
             (opcode, payload.into_buffer().unwrap())
         }
+    }
+
+    #[test]
+    fn a_burst_of_small_transfers_is_submitted_in_batches_that_double() {
+        let Some(Rig { mut ring, file }) = Rig::new() else { return };
+        let mut blocks = vec![[0_u8; 4096]; 40];
+        let parts: Vec<_> = blocks
+            .iter_mut()
+            .map(|block| libc::iovec { iov_base: block.as_mut_ptr().cast(), iov_len: block.len() })
+            .collect();
+        let (mut submitted_at, mut finished) = (Vec::new(), Vec::new());
+        for (key, part) in (1..).zip(&parts) {
+            // SAFETY: parts and blocks live until all ends were reported.
+            unsafe { ring.start(key, &read_into(part, &file)) };
+            submitted_at.extend(ring.ring.submission().is_empty().then_some(key));
+        }
+        while ring.in_flight > 0 {
+            assert!(ring.wait(&mut finished));
+        }
+        assert_eq!(submitted_at, [4, 8, 16, 32]);
+        assert!(blocks.as_flattened().iter().all(|byte| *byte == 7));
     }
 
     #[test]
