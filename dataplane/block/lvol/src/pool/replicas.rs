@@ -111,12 +111,14 @@ impl Pool {
         self.inner.record_pages(id).is_some_and(|pages| pages.is_imported.get())
     }
 
-    /// Replicas in service, each with its size in bytes.
+    /// Replicas that are in service or can return to it from the trash, each with its size in bytes.
     #[must_use]
     pub fn replicas(&self) -> Vec<(VolumeId, Membership, u64)> {
         let state = self.inner.state.borrow();
         let replicas = state.volumes.iter().filter_map(|(id, volume)| match volume {
-            Volume::Ready(data) => Some((*id, data.record.replica.membership?, data.record.size)),
+            Volume::Ready(data) | Volume::Trash(data, None) => {
+                Some((*id, data.record.replica.membership?, data.record.size))
+            }
             _ => None,
         });
         replicas.collect()

@@ -5,6 +5,7 @@ use basalt_agent::{
 };
 use basalt_lvol::id::{ClusterId, Epoch, Generation, PurgeOrder};
 
+use crate::cluster::Cluster;
 use crate::node::{
     Node, desired, eventually, on_disks, problem_of, settled, tombstone, wanted, with_one_volume,
 };
@@ -122,4 +123,17 @@ fn the_trash_keeps_no_pool_open() {
         assert!(!report.trash[0].purged);
         assert!(node.exports.borrow().is_empty());
     });
+}
+
+#[test]
+fn a_replica_in_the_trash_is_unlisted_once_its_deletion_is_forgotten() {
+    let mut cluster = Cluster::new().serve(2);
+    cluster.trash.push(trashed(1, 2));
+    cluster.send();
+    cluster.until(|cluster| (0..2).all(|node| !cluster.agent(node).report().trash.is_empty()));
+    assert!(cluster.agent(1).report().unlisted.is_empty());
+    cluster.trash.clear();
+    cluster.volumes.clear();
+    cluster.send();
+    cluster.until(|cluster| cluster.agent(1).report().unlisted.contains_key(&volume_id(1)));
 }
