@@ -7,7 +7,7 @@ use basalt_kube::packages::{self, Requirement};
 use clap::{Args, Subcommand};
 
 use crate::architecture::Architecture;
-use crate::programs::Programs;
+use crate::programs::{CLUSTER, Programs};
 use crate::progress::Progress;
 use crate::workspace;
 
@@ -95,9 +95,9 @@ enum Subject {
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     match &arguments.subject {
-        Subject::Cluster => cluster(&[]),
-        Subject::Pods => cluster(&["pods"]),
-        Subject::Upgrade => cluster(&["upgrade"]),
+        Subject::Cluster => cluster(&[], None),
+        Subject::Pods => cluster(&["pods"], None),
+        Subject::Upgrade => cluster(&["upgrade"], None),
         Subject::Dataplane { arguments } => {
             let names = |subject: &str| arguments.iter().any(|argument| argument == subject);
             if names("xdp") {
@@ -117,7 +117,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
             let folder = Programs::build()?.folder().display().to_string();
             measure(&[&["replication".to_owned(), "--programs".to_owned(), folder][..], arguments].concat())
         }
-        Subject::Volume { kubernetes: Some(count), .. } => cluster(&["volumes", &count.to_string()]),
+        Subject::Volume { kubernetes: Some(count), .. } => {
+            // An unoptimised control plane loses its sessions under so many volumes.
+            let product = Programs::for_up(&CLUSTER, Programs::given().is_none(), Progress::start())?;
+            cluster(&["volumes", &count.to_string()], Some(&product))
+        }
         Subject::Volume { arguments, .. } => volume(arguments),
         Subject::Cache { arguments } => {
             ensure_packages(&[FIO])?;
@@ -166,12 +170,13 @@ fn measure(arguments: &[String]) -> Result<()> {
     )
 }
 
-fn cluster(arguments: &[&str]) -> Result<()> {
+/// Measures a cluster of the programs `product`, or else of development builds.
+fn cluster(arguments: &[&str], product: Option<&Programs>) -> Result<()> {
     let programs = Programs::build()?;
     finish(
         Command::new(programs.path("basalt-figures"))
             .args(arguments)
-            .env("BASALT_PROGRAMS", programs.folder())
+            .env("BASALT_PROGRAMS", product.unwrap_or(&programs).folder())
             .env("BASALT_XTASK", std::env::current_exe().context("cannot find this program")?),
     )
 }
