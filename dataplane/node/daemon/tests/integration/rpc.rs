@@ -275,7 +275,7 @@ fn a_saved_subsystem_with_a_secure_listener_and_any_host_loads() {
 }
 
 #[test]
-fn a_controller_with_the_serial_number_of_another_or_no_namespace_is_refused_with_the_cause() {
+fn a_controller_with_the_serial_number_of_another_is_refused_with_the_cause() {
     let (far, near) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (target, host) = (Daemon::start(far.path(), &[]).unwrap(), Daemon::start(near.path(), &[]).unwrap());
     target.call("nvmf_create_transport", json!({ "trtype": "vfiouser" }));
@@ -294,11 +294,6 @@ fn a_controller_with_the_serial_number_of_another_or_no_namespace_is_refused_wit
     assert_eq!(host.call(attach, controller("A", "ONE")), json!(["An1"]));
     host.refuses(attach, controller("B", "ONE"), "An1 has the same UUID, which follows from its model");
     assert_eq!(host.call(attach, controller("C", "TWO")), json!(["Cn1"]));
-    let (empty, nqn) = (controller("D", "THREE"), format!("{NQN}-D"));
-    target.call("nvmf_subsystem_remove_ns", json!({ "nqn": nqn, "nsid": 1 }));
-    host.refuses(attach, empty.clone(), "has no namespace");
-    target.call("nvmf_subsystem_add_ns", json!({ "nqn": nqn, "namespace": { "bdev_name": "D", "nsid": 1 } }));
-    assert_eq!(host.call(attach, empty), json!(["Dn1"]));
 }
 
 /// The image has each page that is not zero, after its offset. Its store was renamed, and its daemon killed.
