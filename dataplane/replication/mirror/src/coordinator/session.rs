@@ -9,7 +9,7 @@ use std::time::Duration;
 use basalt_clock::{Instant, planted};
 use basalt_ids::ReplicaId;
 use basalt_replica_wire::{Call, CallError, Link, LocalFuture, Raised, Reply, Session};
-use futures::future::join_all;
+use futures::future::{join_all, select};
 use tracing::{debug, warn};
 
 use super::{Coordinator, STOP_STEP, unless};
@@ -159,14 +159,26 @@ impl Coordinator {
         self.setup.dialer.is_queued()
     }
 
+    /// Connects to a replica. A dial that misses the deadline may be lost, so a second one begins. The first
+    /// goes on beside it, because between busy nodes the second would be just as late.
+    async fn dial(&self, replica: ReplicaId, session: Session) -> Result<Rc<dyn Link>, CallError> {
+        let limit = self.shared.settings.deadline;
+        let mut first = self.setup.dialer.dial(replica, session);
+        if let Some(outcome) = unless(self.deadline(limit, || !self.is_queued()), &mut first).await {
+            return outcome;
+        }
+        self.note_failure(replica, no_answer(limit).to_string());
+        let either = select(first, self.setup.dialer.dial(replica, session));
+        self.within(limit, || !self.is_queued(), async { either.await.factor_first().0 }).await
+    }
+
     async fn raise_epoch(&self, replica: ReplicaId) -> Result<OpenSession, CallError> {
         let (number, size, is_local) = self.change(|state| {
             state.sessions_begun += 1;
             (state.sessions_begun, state.desired.served_size, state.desired.local == replica)
         });
         let session = Session { epoch: self.setup.epoch, mirror: self.identity, number };
-        let dial = self.setup.dialer.dial(replica, session);
-        let link = OwnedLink(self.within(self.shared.settings.deadline, || !self.is_queued(), dial).await?);
+        let link = OwnedLink(self.dial(replica, session).await?);
         let Reply::Raised(raised) = link.0.call(Call::RaiseEpoch).await? else {
             return Err(CallError::Failed("its reply does not match the call".into()));
         };
@@ -232,7 +244,7 @@ impl Coordinator {
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, CallError> {
         let answer = unless(self.deadline(limit, is_due), call).await;
-        answer.unwrap_or_else(|| Err(CallError::Unreachable(format!("no answer within {limit:?}"))))
+        answer.unwrap_or_else(|| Err(no_answer(limit)))
     }
 
     /// Renews a lease until its session or the mirror ends, and then releases it, since no request relies on
@@ -276,4 +288,8 @@ impl Coordinator {
             answer => answer,
         }
     }
+}
+
+fn no_answer(limit: Duration) -> CallError {
+    CallError::Unreachable(format!("no answer within {limit:?}"))
 }

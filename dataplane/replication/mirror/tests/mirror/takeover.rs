@@ -5,7 +5,7 @@ use basalt_desired::MirrorPhase;
 use basalt_ids::{ReplicaId, SetVersion};
 
 use crate::replica::{Fault, State};
-use crate::rig::{SECOND, serving};
+use crate::rig::{SECOND, run, serving};
 
 #[test]
 fn a_stop_leaves_neither_marks_nor_leases() {
@@ -34,6 +34,27 @@ fn a_replica_is_not_dropped_for_the_time_that_its_dial_is_queued_on_this_node() 
             assert_eq!(rig.members(), members);
         });
     }
+}
+
+#[test]
+fn a_new_volume_keeps_replicas_whose_dials_take_longer_than_the_deadline() {
+    run(async |rig| {
+        rig.dial_wait.set((4 * SECOND, false));
+        assert!(rig.time(rig.take_over()).await < 5 * SECOND);
+        assert_eq!((rig.members(), rig.report().failures.len()), (vec![1, 2, 3], 0));
+    });
+}
+
+#[test]
+fn a_lost_dial_is_repeated_after_one_deadline() {
+    run(async |rig| {
+        rig.dial_wait.set((100 * SECOND, false));
+        rig.start();
+        rig.sleep(SECOND).await;
+        rig.dial_wait.take();
+        rig.sleep(5 * SECOND / 2).await;
+        assert_eq!((rig.report().phase, rig.members()), (MirrorPhase::Serving, vec![1, 2, 3]));
+    });
 }
 
 #[test]
