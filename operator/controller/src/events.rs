@@ -108,14 +108,16 @@ impl Recorder {
         Ok(RecordedEvent { count, last: Instant::now(), ..before })
     }
 
-    /// Returns the recent event with this key, and forgets older ones.
+    /// Returns the recent event with this key. Older ones are forgotten at the limit.
     fn recall(&self, key: &EventKey) -> Option<RecordedEvent> {
         let mut published = self.published();
-        published.retain(|_, published| published.last.elapsed() < COUNTED);
         if published.len() >= REMEMBERED_MAX {
-            published.clear();
+            published.retain(|_, published| published.last.elapsed() < COUNTED);
+            if published.len() > REMEMBERED_MAX / 2 {
+                published.clear();
+            }
         }
-        published.get(key).cloned()
+        published.get(key).filter(|event| event.last.elapsed() < COUNTED).cloned()
     }
 
     fn published(&self) -> MutexGuard<'_, BTreeMap<EventKey, RecordedEvent>> {

@@ -33,13 +33,14 @@ use crate::meters::{self, LeaderCounts};
 use crate::problems::Problems;
 use crate::proofs::ProofReader;
 use crate::quiesce::Quiescer;
-use crate::reconcile::{Context, reconcile, retry_after_error};
+use crate::reconcile::{Context, reconcile_cached, retry_after_error};
 use crate::schedules::Schedules;
 use crate::store::Store;
 use crate::watch_cache::{Touched, WatchCache};
+use crate::waves::Waves;
 
-/// Maximum number of objects of one kind that are reconciled at once.
-const CONCURRENCY: u16 = 16;
+/// Maximum number of objects of one kind that are reconciled at once, which bounds the size of a wave.
+const CONCURRENCY: u16 = 64;
 /// Maximum number of names on the way from the watch to a loop; at the limit the watch waits.
 const TRIGGERS_MAX: usize = 1024;
 /// Interval at which the control plane is probed and objects are counted.
@@ -171,6 +172,7 @@ async fn lead(
         quiescer: Quiescer::new(operator.kube.clone(), leadership.clone()),
         leadership: leadership.clone(),
         backoff: Arc::clone(&backoff),
+        waves: Waves::default(),
     });
     let store = context.store.clone();
     let (volume_triggers, volumes_touched) = mpsc::channel(TRIGGERS_MAX);
@@ -260,7 +262,7 @@ where
     let policy =
         |object: Arc<K>, error: &_, context: Arc<Context<C>>| retry_after_error(&*object, error, &context);
     let backoff = Arc::clone(&context.backoff);
-    let run = controller.run(reconcile::<K, C>, policy, context).for_each(move |result| {
+    let run = controller.run(reconcile_cached::<K, C>, policy, context).for_each(move |result| {
         match result {
             // The error policy has logged it.
             Ok(_) | Err(kube_runtime::controller::Error::ReconcilerFailed(..)) => (),

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use basalt_plan::{Definition, Finalizer, Plan, Progress, Requeue, Seen};
+use basalt_model::Mutation;
+use basalt_plan::{Definition, Finalizer, Intent, Plan, Progress, Requeue, Seen};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube_runtime::controller::Action;
@@ -14,9 +15,11 @@ use crate::control_plane::{ControlPlane, ControlPlaneError};
 use crate::leadership::{Leadership, LeadershipLost};
 use crate::managed::Managed;
 use crate::meters;
+use crate::overwritten::REMEMBERED;
 use crate::proofs::ProofReader;
 use crate::quiesce::Quiescer;
 use crate::store::{Store, StoreError};
+use crate::waves::Waves;
 
 /// More steps than any object needs: a finalizer, some intents, a status. At the limit the object waits for
 /// its next turn.
@@ -38,6 +41,8 @@ pub struct Context<C> {
     pub leadership: Leadership,
     /// Delays of the objects that wait.
     pub backoff: Arc<Backoff>,
+    /// Gate for creations and deletions of volumes.
+    pub waves: Waves,
 }
 
 /// Reason why a reconciliation was aborted. Completed steps stay, and the next one continues from there.
@@ -60,11 +65,22 @@ pub async fn reconcile<K: Managed, C: ControlPlane>(
     context: Arc<Context<C>>,
 ) -> Result<Action, ReconcileError> {
     let started = Instant::now();
-    let result = steps(object, &context).await;
+    let result = Box::pin(steps(object, &context)).await;
     // A watch that is behind is no failure: the changed object comes next.
     let is_sound = matches!(result, Ok(_) | Err(ReconcileError::Store(StoreError::Changed(_))));
     meters::reconciled(K::WORD, is_sound, started.elapsed());
     result
+}
+
+/// Reconciles a copy from the watch's cache, unless a newer one is known to be on its way.
+pub(crate) async fn reconcile_cached<K: Managed, C: ControlPlane>(
+    object: Arc<K>,
+    context: Arc<Context<C>>,
+) -> Result<Action, ReconcileError> {
+    if context.store.has_overwritten(&*object) {
+        return Ok(Action::requeue(REMEMBERED));
+    }
+    Box::pin(reconcile(object, context)).await
 }
 
 /// Delay before the next try after an error.
@@ -94,12 +110,14 @@ async fn steps<K: Managed, C: ControlPlane>(
     let mut object = (*object).clone();
     let mut progress = Progress::default();
     let (mut unavailable, mut has_recorded) = (None, false);
+    let (mut definition, mut has_definition) = (Definition::default(), false);
+    let mut working = context.waves.enter();
     for _ in 0..STEPS_MAX {
         // The CRD is read after the object: a deletion comes from a user only if the CRD still exists then.
-        let definition = match object.meta().deletion_timestamp {
-            Some(_) => context.leadership.within(context.store.definition::<K>()).await?,
-            None => Definition::default(),
-        };
+        if object.meta().deletion_timestamp.is_some() && !has_definition {
+            definition = context.leadership.within(context.store.definition::<K>()).await?;
+            has_definition = true;
+        }
         let seen = match unavailable.take() {
             Some(message) => Seen::Unreachable { message },
             None => observe(&object, context).await,
@@ -137,17 +155,12 @@ async fn steps<K: Managed, C: ControlPlane>(
             return Ok(requeue_action(&object, plan.requeue, context));
         };
         let (control, mutation) = (&*context.control, &intent.mutation);
+        if matches!(mutation, Mutation::CreateVolume { .. } | Mutation::DeleteVolume { .. }) {
+            working = working.wait_for_wave().await;
+        }
         let request = Box::pin(control.carry_out(&intent));
         let answer = Box::pin(context.quiescer.around(control, &mut object, mutation, request)).await?;
-        meters::asked(intent.mutation.verb(), answer.as_ref().err());
-        tracing::info!(
-            kind = K::WORD,
-            name = %object.name_any(),
-            verb = intent.mutation.verb(),
-            request = %intent.request,
-            refused = answer.as_ref().err().map(tracing::field::display),
-            "asked the control plane"
-        );
+        note_request(&object, &intent, answer.as_ref().err());
         match answer {
             Ok(()) => progress.record(intent, Ok(())),
             Err(ControlPlaneError::Rejected(rejection)) => progress.record(intent, Err(rejection)),
@@ -156,6 +169,18 @@ async fn steps<K: Managed, C: ControlPlane>(
     }
     tracing::warn!(kind = K::WORD, name = %object.name_any(), "reached the step limit of one reconciliation; the next one continues");
     Ok(Action::requeue(context.backoff.next_delay(&key(&object))))
+}
+
+fn note_request<K: Managed>(object: &K, intent: &Intent, error: Option<&ControlPlaneError>) {
+    meters::asked(intent.mutation.verb(), error);
+    tracing::info!(
+        kind = K::WORD,
+        name = %object.name_any(),
+        verb = intent.mutation.verb(),
+        request = %intent.request,
+        refused = error.map(tracing::field::display),
+        "asked the control plane"
+    );
 }
 
 async fn observe<K: Managed, C: ControlPlane>(object: &K, context: &Context<C>) -> Seen<K::Observed> {

@@ -1,5 +1,7 @@
 //! Access to the apiserver: writes with a precondition on the object's UID, and reads past every cache.
 
+use std::sync::Arc;
+
 use basalt_crds::{FIELD_MANAGER, FINALIZER};
 use basalt_plan as plan;
 use basalt_plan::Definition;
@@ -11,12 +13,14 @@ use thiserror::Error;
 
 use crate::events::Recorder;
 use crate::managed::Managed;
+use crate::overwritten::Overwritten;
 
 /// Writes to one apiserver.
 #[derive(Clone)]
 pub struct Store {
     client: Client,
     recorder: Recorder,
+    overwritten: Arc<Overwritten>,
 }
 
 /// Reason why a write did not happen, or may not have happened.
@@ -45,7 +49,12 @@ impl Store {
     /// Writes as `instance`, which events name.
     #[must_use]
     pub fn new(client: Client, instance: String) -> Self {
-        Self { recorder: Recorder::new(client.clone(), instance), client }
+        Self { recorder: Recorder::new(client.clone(), instance), client, overwritten: Arc::default() }
+    }
+
+    /// Returns true if a recent write of this process has replaced this copy of an object.
+    pub(crate) fn has_overwritten<K: Managed>(&self, object: &K) -> bool {
+        self.overwritten.contains(object.meta())
     }
 
     /// Applies a status, all of whose fields are ours. The resource version keeps a status that was made from
@@ -62,7 +71,11 @@ impl Store {
         });
         let params = PatchParams::apply(FIELD_MANAGER).force();
         let api: Api<K> = Api::all(self.client.clone());
-        Ok(api.patch_status(&object.name_any(), &params, &Patch::Apply(&patch)).await?)
+        let stored = api.patch_status(&object.name_any(), &params, &Patch::Apply(&patch)).await?;
+        if stored.resource_version() != object.resource_version() {
+            self.overwritten.insert(object.meta());
+        }
+        Ok(stored)
     }
 
     /// Adds our finalizer, together with a merge patch. If the patch would make the object invalid, only its
@@ -104,7 +117,9 @@ impl Store {
         patch["metadata"]["finalizers"] = json!(finalizers);
         let params = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
         let api: Api<K> = Api::all(self.client.clone());
-        api.patch(&object.name_any(), &params, &Patch::Merge(&patch)).await
+        let stored = api.patch(&object.name_any(), &params, &Patch::Merge(&patch)).await?;
+        self.overwritten.insert(object.meta());
+        Ok(stored)
     }
 
     /// Publishes an event about an object, which may be gone by now.

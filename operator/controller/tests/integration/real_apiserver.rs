@@ -101,6 +101,7 @@ fn context(client: &Client, control: &Arc<Control>) -> Arc<Context<Control>> {
         quiescer: Quiescer::new(client.clone(), leadership.clone()),
         leadership,
         backoff: Arc::new(Backoff::default()),
+        waves: basalt_controller::waves::Waves::default(),
     })
 }
 

@@ -64,6 +64,7 @@ impl World {
             quiescer: Quiescer::new(self.apiserver.client(), leadership.clone()),
             leadership,
             backoff: Arc::new(Backoff::default()),
+            waves: basalt_controller::waves::Waves::default(),
         });
         for _ in 0..ROUNDS_MAX {
             let before = (self.apiserver.version(), self.control.revision());
