@@ -172,7 +172,8 @@ fn measure(arguments: &[String]) -> Result<()> {
 
 /// Measures a cluster of the programs `product`, or else of development builds.
 fn cluster(arguments: &[&str], product: Option<&Programs>) -> Result<()> {
-    let programs = Programs::build()?;
+    let programs =
+        if product.is_some() { Programs::for_tests(&["basalt-figures"]) } else { Programs::build() }?;
     finish(
         Command::new(programs.path("basalt-figures"))
             .args(arguments)

@@ -76,9 +76,13 @@ impl Programs {
 
     /// Builds all programs as the tests run them.
     pub(crate) fn build() -> Result<Self> {
-        let names = [&RELEASED[..], &["basalt-figures"]].concat();
+        Self::for_tests(&[&RELEASED[..], &["basalt-figures"]].concat())
+    }
+
+    /// Builds some programs as the tests run them.
+    pub(crate) fn for_tests(names: &[&str]) -> Result<Self> {
         let command = cargo(&["build", "--profile=test"])?;
-        Self::of_workspace(command, target_dir()?.join("debug"), &names, Progress::start())
+        Self::of_workspace(command, target_dir()?.join("debug"), names, Progress::start())
     }
 
     /// Builds the product for development. For another architecture it is not optimised at all.

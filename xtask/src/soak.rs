@@ -37,9 +37,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
     postgres(progress)?.write(&folder.join("postgres.tar"))?;
     let product = Programs::for_up(&PRODUCT, Programs::given().is_none(), progress)?;
-    let build = workspace::cargo(&["build", "--profile=test"])?;
-    let driver = Programs::of_workspace(build, workspace::target_dir()?.join("debug"), &[DRIVER], progress)?;
-    let status = Command::new(driver.path(DRIVER))
+    let status = Command::new(Programs::for_tests(&[DRIVER])?.path(DRIVER))
         .args([format!("--minutes={}", arguments.minutes), format!("--seed={seed}")])
         .arg(&folder)
         .env(PROGRAMS_ENV, product.folder())
