@@ -111,7 +111,7 @@ impl World {
     }
 
     /// Notes the copies that a dead disk or a purge has taken from volumes whose deletion is now forgotten.
-    /// It takes the state, each pool's content and the trash's losses from just before the restore.
+    /// All arguments are from just before the restore: the state, each pool's volumes, the trash's losses.
     fn note_gone_copies(
         &mut self,
         lost: &State,
