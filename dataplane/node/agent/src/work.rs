@@ -5,9 +5,11 @@
 use std::collections::BTreeSet;
 
 use basalt_clock::{mark, planted};
-use basalt_desired::{Content, DesiredNode, DesiredPool, DesiredVolume, Problem, Provision, Reason};
+use basalt_desired::{
+    Content, DesiredNode, DesiredPool, DesiredVolume, Problem, Provision, Reason, Tombstone,
+};
 use basalt_exports::{DRAIN_POLL, Withdrawal};
-use basalt_ids::{ClusterId, Generation, VolumeId};
+use basalt_ids::{ClusterId, Epoch, Generation, VolumeId};
 use basalt_lvol::{PoolClient, PoolHealth, VolumeError, VolumeStatus};
 use basalt_replica::discard_partial_copies;
 use futures::future::join_all;
@@ -209,10 +211,7 @@ async fn delete_volume(node: &Node, job: &Job, id: VolumeId, desired: &DesiredNo
     let Some(tombstone) = desired.tombstones.iter().find(|tombstone| tombstone.volume == id) else { return };
     let Some(pool) = node.pools.get(&tombstone.pool) else { return };
     pool.note_revision(desired.revision);
-    let delete = async || match has_pending_snapshot(&pool, id, desired) {
-        true => Err(VolumeError::Busy(id)),
-        false => pool.delete_volume(id, tombstone.generation).await,
-    };
+    let delete = async || delete_once_saved(&pool, tombstone, desired).await;
     let reason = Withdrawal::of(tombstone);
     let result =
         remove_volume(node, id, &pool, (tombstone.cluster, tombstone.generation), reason, delete).await;
@@ -283,6 +282,25 @@ async fn remove_volume(
     Ok(())
 }
 
+/// Deletes a volume, unless a snapshot of it must be taken first. A discarded replica leaves its pool's trash
+/// for that snapshot: a restored control plane has forgotten its deletion, and it may have the newest data.
+async fn delete_once_saved(
+    pool: &PoolClient,
+    tombstone: &Tombstone,
+    desired: &DesiredNode,
+) -> Result<(), VolumeError> {
+    let (id, generation) = (tombstone.volume, tombstone.generation);
+    let unsaved = pool.volume(id).filter(|_| has_pending_snapshot(pool, id, desired));
+    match unsaved {
+        Some(VolumeStatus::Trash(deleted)) if tombstone.replica.is_some() && deleted <= generation => {
+            pool.restore_volume(id, generation, Epoch::default()).await?;
+            Err(VolumeError::Busy(id))
+        }
+        Some(VolumeStatus::Ready(..) | VolumeStatus::Changing) => Err(VolumeError::Busy(id)),
+        _ => pool.delete_volume(id, generation).await,
+    }
+}
+
 /// True while a desired snapshot of a volume has not been taken. A replica that was discarded in favour of
 /// another one reaches the trash as such a snapshot.
 fn has_pending_snapshot(pool: &PoolClient, id: VolumeId, desired: &DesiredNode) -> bool {
@@ -292,5 +310,5 @@ fn has_pending_snapshot(pool: &PoolClient, id: VolumeId, desired: &DesiredNode) 
             && snapshot.replication.is_none()
             && !is_ready(snapshot.id)
     };
-    is_ready(id) && desired.volumes.iter().any(is_pending)
+    desired.volumes.iter().any(is_pending)
 }

@@ -3,6 +3,8 @@
 use basalt_agent::{
     DesiredNode, DesiredVolume, Provision, Reason, Tombstone, TrashReport, TrashedVolume, VolumeHealth,
 };
+use basalt_desired::Content;
+use basalt_ids::ReplicaId;
 use basalt_lvol::id::{ClusterId, Epoch, Generation, PurgeOrder};
 
 use crate::cluster::Cluster;
@@ -136,4 +138,21 @@ fn a_replica_in_the_trash_is_unlisted_once_its_deletion_is_forgotten() {
     cluster.volumes.clear();
     cluster.send();
     cluster.until(|cluster| cluster.agent(1).report().unlisted.contains_key(&volume_id(1)));
+}
+
+#[test]
+fn a_discarded_replica_is_saved_even_from_the_trash() {
+    let mut cluster = Cluster::new().serve(2);
+    cluster.write(0, 7).unwrap();
+    cluster.trash.push(trashed(1, 2));
+    cluster.send();
+    cluster.until(|cluster| !cluster.agent(0).report().trash.is_empty());
+    // A restored control plane gives these orders for a replica that turns up after the verification.
+    cluster.trash.clear();
+    let content = Content::SnapshotOf(volume_id(1));
+    cluster.volumes = vec![DesiredVolume { content, thin: true, ..wanted(2, MIB) }];
+    cluster.tombstones.insert(0, Tombstone { replica: Some(ReplicaId(1)), ..tombstone(1, 9) });
+    cluster.send();
+    cluster.until(|cluster| !cluster.agent(0).report().deleted.is_empty());
+    assert_eq!(cluster.stored(0, 2), Some(7));
 }
