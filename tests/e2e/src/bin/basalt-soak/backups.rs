@@ -15,7 +15,7 @@ const RETENTION: usize = 2;
 const SCHEDULE_LABEL: &str = "basalt.storage/schedule";
 /// Names of the schedules, which are also the plurals of their objects, and their tasks.
 const SCHEDULES: [(&str, &str); 2] = [("snapshots", "Snapshot"), ("backups", "Backup")];
-/// Space that a pool may use beyond the file system's, for chunks that are only partly free.
+/// Space that a pool may use beyond the live data, for chunks that are only partly free.
 const SLACK_MIB: u64 = 32;
 
 /// Creates the target, and schedules for each minute.
@@ -106,9 +106,13 @@ pub(crate) fn check_space(pods: &Pods) -> Result<()> {
         let pools: Vec<u64> =
             nodes.iter().map(|node| database::mib(&node["status"]["used"])).collect::<Result<_>>()?;
         let stored = stored_mib(pods)?;
-        let sizes =
-            format!("in MiB, the file system uses {live}, the pools {pools:?} and the store {stored}");
-        let is_back = pools.iter().all(|used| *used <= live + SLACK_MIB) && stored <= 1;
+        // XFS counts its unwritten log and its reserves as used, which would hide a whole leaked copy.
+        let mapped = database::mib(&database::status(pods)?["used"])?;
+        let sizes = format!(
+            "in MiB, the file system uses {live}, the volume {mapped}, the pools {pools:?} \
+             and the store {stored}"
+        );
+        let is_back = pools.iter().all(|used| *used <= live.min(mapped) + SLACK_MIB) && stored <= 1;
         ensure!(is_back, "{sizes}: {}", claim.volume(pods)?["metadata"]["annotations"]);
         Ok(sizes)
     })?;
