@@ -5,7 +5,12 @@ use basalt_model::{Change, Revision, State};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Bounded buffer of the most recent events.
+/// Events that are kept in any cluster, and further ones for each of its objects.
+const EVENTS_MIN: usize = 256;
+const EVENTS_PER_OBJECT: usize = 8;
+
+/// Bounded buffer of the most recent events. Each holds a whole object, so a small cluster keeps few: a new
+/// list costs it less than a long replay.
 #[derive(Debug)]
 pub(crate) struct History {
     events: VecDeque<Event>,
@@ -51,7 +56,8 @@ impl History {
             }
         }
         self.events.extend(events.iter().cloned());
-        while self.events.len() > self.limit {
+        let objects = state.nodes().len() + state.volumes().len() + state.snapshots().len();
+        while self.events.len() > self.limit.min(EVENTS_MIN + EVENTS_PER_OBJECT * objects) {
             // Whole revisions only: a watch resumes between revisions.
             let Some(gone) = self.events.pop_front() else { break };
             self.complete_after = gone.revision;
@@ -74,4 +80,19 @@ fn kind_of(state: &State, change: &Change) -> Option<EventKind> {
         Change::SnapshotRemoved(id, name) => EventKind::SnapshotRemoved { id: *id, name: name.clone() },
         Change::VolumeRemoved(id, name) => EventKind::VolumeRemoved { id: *id, name: name.clone() },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_cluster_keeps_few_events() {
+        let (state, mut history) = (State::new(), History::new(Revision(0), 8_192));
+        for revision in 1..=1_000 {
+            history.record(&state, Revision(revision), &[Change::Cluster]);
+        }
+        assert_eq!(history.since(history.oldest()).map(|events| events.len()), Some(EVENTS_MIN));
+        assert!(history.since(Revision(1)).is_none());
+    }
 }

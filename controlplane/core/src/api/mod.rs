@@ -92,7 +92,7 @@ impl Default for Timing {
 pub struct Limits {
     /// Requests in progress; more are answered with [`RequestError::Overloaded`].
     pub requests: usize,
-    /// Events retained for watchers that reconnect; a watcher that needs older ones must list again.
+    /// Most events retained for watchers that reconnect; a watcher that needs older ones must list again.
     pub history: usize,
     /// Sessions with daemons.
     pub sessions: usize,
