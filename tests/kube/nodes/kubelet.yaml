@@ -16,6 +16,8 @@ localStorageCapacityIsolation: false
 nodeLeaseDurationSeconds: 20
 # A volume is mounted only once the node's status lists it as in use, and detached only once it does not.
 nodeStatusUpdateFrequency: 1s
+# Otherwise an unchanged status is written as often (reference of KubeletConfiguration, v1beta1).
+nodeStatusReportFrequency: 5m
 # A mounted volume grows at the next sync of its pod.
 syncFrequency: 10s
 # Tests kill the same container many times in a row.
