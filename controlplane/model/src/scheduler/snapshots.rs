@@ -4,16 +4,17 @@
 
 use super::repair::Goal;
 use super::{Review, Step};
+use crate::integrity;
 use crate::node::Problem;
 use crate::placement::{Placement, Selector};
 use crate::replication::{Replica, Replication};
 use crate::snapshot::Snapshot;
 use crate::volume::Volume;
-use basalt_desired::ReplicaRole;
+use basalt_desired::{IntegrityReport, ReplicaRole};
 use basalt_ids::ReplicaId;
 use std::time::Duration;
 
-/// Polling interval while a restore or a clone blocks the removal of a replica.
+/// Polling interval while a restore, a clone or a repair blocks the removal of a replica.
 const RESTORE_POLL: Duration = Duration::from_secs(5);
 
 impl Review<'_> {
@@ -68,7 +69,7 @@ impl Review<'_> {
             (takes_node || newest_other == Some(copy.id)) && holders > 0
         };
         let kept = self.kept_for_clones(|copy| !follows(copy) && !in_the_way(copy));
-        self.remove_copies(|copy| match follows(copy) {
+        self.remove_copies(in_the_way, |copy| match follows(copy) {
             // The mirror reports who took the snapshot by the ids of the volume's replicas, so snapshot
             // replicas stay until the snapshot is committed.
             true => copy.is_lost() && snapshot.taken_at.is_some(),
@@ -113,10 +114,13 @@ impl Review<'_> {
             self.notes.timers.wake_in(RESTORE_POLL);
         }
         kept.extend(beside_source.filter(|copy| !copy.is_lost()).map(|copy| copy.id));
-        self.remove_copies(|copy| {
-            !retained.contains(&copy.id)
-                && !kept.contains(&copy.id)
-                && (is_redundant || copy.is_lost() || !copy.role.is_member())
+        let is_other = |copy: &Replica| !retained.contains(&copy.id) && !kept.contains(&copy.id);
+        let copies = &self.replication.replicas;
+        let at_limit = copies.len() >= ReplicaId::PER_VOLUME_MAX && retained.len() < goal.count;
+        let newest_absent = copies.iter().rfind(|copy| is_other(copy) && !copy.is_online()).map(|it| it.id);
+        let in_the_way = |copy: &Replica| at_limit && newest_absent == Some(copy.id);
+        self.remove_copies(in_the_way, |copy| {
+            is_other(copy) && (is_redundant || copy.is_lost() || !copy.role.is_member() || in_the_way(copy))
         });
         self.place(&goal, &retained, None);
     }
@@ -135,10 +139,39 @@ impl Review<'_> {
         kept
     }
 
-    fn remove_copies(&mut self, is_surplus: impl Fn(&Replica) -> bool) {
-        if self.replication.replicas.iter().any(&is_surplus) {
+    /// Removes surplus replicas. While the snapshot has bad blocks, a holder stays until a remaining one has
+    /// all its good blocks, because scrubs repair only from holders. One in the way of a new replica goes.
+    fn remove_copies(
+        &mut self,
+        in_the_way: impl Fn(&Replica) -> bool,
+        is_surplus: impl Fn(&Replica) -> bool,
+    ) {
+        let copies = self.replication;
+        if copies.replicas.iter().any(&is_surplus) {
             self.notes.timers.wake_in(RESTORE_POLL);
         }
-        self.remove(is_surplus);
+        let has_bad_blocks = copies.members().filter_map(counted).any(|report| report.bad > 0);
+        let staying = copies.members().filter(|holder| !is_surplus(holder) && self.is_available(holder));
+        let reports: Vec<&IntegrityReport> = staying.filter_map(counted).collect();
+        let is_needed = |copy: &Replica| {
+            has_bad_blocks
+                && copy.role.is_member()
+                && !copy.is_lost()
+                && !reports.iter().any(|report| covers(report, copy))
+        };
+        self.remove(|copy| is_surplus(copy) && (in_the_way(copy) || !is_needed(copy)));
     }
+}
+
+/// Returns the last report of a replica's bad blocks. A new replica shows none until it has counted them.
+fn counted(copy: &Replica) -> Option<&IntegrityReport> {
+    integrity::report(&copy.internal.observed).filter(|report| report.unverified.is_some() || report.bad > 0)
+}
+
+/// Returns true if each bad block of a report is bad in `copy` too. Beyond the listed offsets, counts decide.
+fn covers(report: &IntegrityReport, copy: &Replica) -> bool {
+    let Some(own) = counted(copy) else { return report.bad == 0 };
+    let listed_until = own.bad_offsets.last().filter(|_| own.bad > own.bad_offsets.len() as u64);
+    let is_bad = |at: &u64| own.bad_offsets.contains(at) || listed_until.is_some_and(|last| at > last);
+    report.bad <= own.bad && report.bad_offsets.iter().all(is_bad)
 }

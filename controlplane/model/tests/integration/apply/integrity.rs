@@ -38,6 +38,30 @@ impl Played {
         self.integrity()
     }
 
+    /// Cluster in which node 2 has replaced the absent node 1, from a bad source, and has yet to count.
+    fn with_poisoned_copy() -> Self {
+        let mut played = Self::checksummed();
+        played.blocks = &[512; 3];
+        played.add_node(2, "");
+        played.find_in_snapshot([bad(&[0]), clean(), IntegrityReport::default()]);
+        played.lose(1);
+        played.pass(600);
+        played.pass(5);
+        assert_eq!(played.replicas(), [0, 2]);
+        played
+    }
+
+    /// Has each node report about its copy of the snapshot. Returns the nodes that hold it afterwards.
+    fn find_in_snapshot(&mut self, reports: [IntegrityReport; 3]) -> Vec<u8> {
+        self.deviate(move |n, seen| {
+            let is_volume = seen.size == Bytes(16 << 20);
+            seen.integrity = Some(if is_volume { clean() } else { reports[usize::from(n)].clone() });
+        });
+        self.pass(5);
+        let snapshot = self.state.snapshots().values().next().unwrap();
+        nodes_of(snapshot.replication.as_ref().unwrap().members())
+    }
+
     fn integrity(&self) -> Integrity {
         self.volume().integrity.clone().unwrap()
     }
@@ -191,6 +215,26 @@ fn lost_blocks_stay_known_until_a_restarted_daemon_has_counted() {
     assert_eq!(played.find([bad(&[0]), bad(&[0])], [clean(), clean()]).lost, 1);
     assert_eq!(played.find([IntegrityReport::default(), bad(&[0])], [clean(), clean()]).lost, 1);
     assert_eq!(played.find([clean(), bad(&[0])], [clean(), clean()]).lost, 0);
+}
+
+#[test]
+fn a_replaced_holder_stays_until_its_block_is_fetched_or_bad_there_too() {
+    for end in [clean(), bad(&[0])] {
+        let mut played = Played::with_poisoned_copy();
+        assert_eq!(played.find_in_snapshot([bad(&[0]), clean(), bad(&[0])]), [0, 1, 2]);
+        assert_eq!(played.integrity().state, IntegrityState::Repairing);
+        played.revive(1);
+        assert_eq!(played.find_in_snapshot([bad(&[0]), bad(&[4096]), bad(&[0])]), [0, 1, 2]);
+        assert_eq!(played.find_in_snapshot([end.clone(), end.clone(), end]), [0, 2]);
+    }
+}
+
+#[test]
+fn an_abandoned_holder_goes_with_the_last_good_block() {
+    let mut played = Played::with_poisoned_copy();
+    played.ask(Mutation::AbandonNode { name: node(1) }).unwrap();
+    assert_eq!(played.find_in_snapshot([bad(&[0]), clean(), bad(&[0])]), [0, 2]);
+    assert_eq!(played.integrity().state, IntegrityState::Damaged);
 }
 
 #[test]
