@@ -87,6 +87,21 @@ impl Superblock {
         let fits = (HEADER_BYTES as u64..=area_bytes(self.device_bytes) - position).contains(&length);
         (mark == (self.salt, position) && fits).then_some(length)
     }
+
+    /// True if `bytes`, at least a block, begin with a frame of this generation, even a damaged one. The
+    /// checksum tells a damaged salt from the salt of an earlier generation.
+    pub(crate) fn has_sealed(self, position: u64, bytes: &[u8]) -> bool {
+        let Ok(salt) = Reader(&bytes[4..]).word() else { return false };
+        if salt == self.salt {
+            return true;
+        }
+        let length = Self { salt, ..self }.frame_bytes(position, bytes);
+        length.and_then(|length| bytes.get(..index(length))).is_some_and(|found| {
+            let mut expected = found.to_vec();
+            self.seal(position, &mut expected);
+            expected[..4] == found[..4]
+        })
+    }
 }
 
 /// Records of a frame, if its checksum is right.
@@ -174,4 +189,24 @@ impl<'a> Reader<'a> {
 
 fn put(bytes: &mut Vec<u8>, words: &[u64]) {
     words.iter().for_each(|word| bytes.extend_from_slice(&word.to_le_bytes()));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frame_with_any_flipped_bit_is_told_from_unused_space() {
+        let superblock = Superblock { generation: 3, salt: 7, device_bytes: GROUP_BYTES };
+        let mut block = vec![0; index(BLOCK_BYTES)];
+        assert!(!superblock.has_sealed(FIRST_FRAME, &block));
+        Superblock { generation: 1, salt: 6, ..superblock }.seal(FIRST_FRAME, &mut block[..64]);
+        assert!(!superblock.has_sealed(FIRST_FRAME, &block));
+        superblock.seal(FIRST_FRAME, &mut block[..64]);
+        for bit in 0..64_usize * 8 {
+            let mut damaged = block.clone();
+            damaged[bit / 8] ^= 1_u8 << (bit % 8);
+            assert!(superblock.has_sealed(FIRST_FRAME, &damaged), "bit {bit}");
+        }
+    }
 }

@@ -309,9 +309,10 @@ impl Replay<'_> {
         if position == FIRST_FRAME {
             return Err(FilesError::Damaged("the checkpoint is invalid"));
         }
-        let is_torn = position < end && self.frame_bytes(position).await?.is_some();
-        for later in (position + BLOCK_BYTES..end.min(position + LOOKAHEAD_BYTES)).step_by(index(BLOCK_BYTES))
-        {
+        let (superblock, limit) = (self.superblock, end.min(position + LOOKAHEAD_BYTES));
+        let is_torn =
+            position < limit && superblock.has_sealed(position, self.read(position, limit - position).await?);
+        for later in (position + BLOCK_BYTES..limit).step_by(index(BLOCK_BYTES)) {
             if self.frame_bytes(later).await?.is_some() {
                 return Err(FilesError::Damaged("a commit in the middle of the journal is invalid"));
             }
