@@ -10,6 +10,7 @@ use basalt_replica_wire::ScrubRecord;
 
 use super::LocalCopy;
 use super::slots::Priority;
+use crate::replication::ReplicaSpec;
 use crate::volumes::volume_problem;
 
 /// Delay of the next attempt after a failure.
@@ -34,7 +35,7 @@ pub(super) async fn run(copy: Rc<LocalCopy>) {
         handle.sleep(RETRY).await;
     }
     copy.problem.take();
-    let mut recount = RECOUNT_MIN;
+    let (mut recount, mut has_warned) = (RECOUNT_MIN, false);
     loop {
         let slot = copy.shared.counting.acquire((Priority::Normal, handle.now(), copy.id)).await;
         let began = handle.now();
@@ -50,6 +51,7 @@ pub(super) async fn run(copy: Rc<LocalCopy>) {
         } else {
             RECOUNT_MIN
         };
+        has_warned = has_warned || warn_of_adoption(&copy, counted.adopted);
         publish(&copy, counted);
         handle.sleep((handle.now().since(began) * PAUSE_FACTOR).min(copy.shared.settings.poll)).await;
         if is_clean {
@@ -104,6 +106,23 @@ async fn count(copy: &LocalCopy) -> Option<IntegrityReport> {
         bad_offsets: census.bad_offsets,
         ..uncounted(record, &copy.device)
     })
+}
+
+/// Warns if the only in-sync copy has adopted blocks since the last census. True if it has.
+fn warn_of_adoption(copy: &LocalCopy, adopted: u64) -> bool {
+    let (spec, blocks_so_far) = (copy.spec.borrow(), adopted.saturating_sub(copy.counted.borrow().adopted));
+    let warns = blocks_so_far > 0 && ReplicaSpec::of(&spec).is_none_or(ReplicaSpec::is_last_in_sync);
+    if warns {
+        let name = spec.name.clone();
+        tracing::warn!(
+            volume = %copy.id,
+            name,
+            blocks_so_far,
+            "blocks without a matching checksum are accepted as data; this is expected for the last writes \
+             before a crash and for data older than the checksums, but one replica cannot rule out corruption"
+        );
+    }
+    warns
 }
 
 /// Records a census, logs new damage, and has new suspects settled.
