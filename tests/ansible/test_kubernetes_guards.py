@@ -177,6 +177,20 @@ def test_without_guards_the_last_replica_and_a_target_hold_the_node_back():
     assert "has not moved" in obstacle(here | {"target": True}, there | {"target": False})
 
 
+def test_without_guards_a_vfio_user_guest_holds_a_running_node_back() -> None:
+    def obstacle(status: str = "Online", **changes: object) -> object:
+        socket = {"node": "n", "path": "/run/v.nvme", "connected": True} | changes
+        volume = {"name": "v", "replicas": 1, "replicaStates": [], "sockets": [socket]}
+        answers = {"volumes": {"volumes": [volume]}, "nodes": {"nodes": [{"status": status}]}}
+        kube = Canned({STORAGE_NODES: machine()}, answers)
+        installed = {"spec": {"drainPolicy": "Unguarded"}, "status": {"featureLevel": 20}}
+        return kube_maintenance.Maintenance(kube, machine(), installed).release_obstacle()
+
+    assert obstacle() == "the vfio-user guests of the volumes v would lose their disks: stop them"
+    assert obstacle(connected=False) is obstacle(node="m") is obstacle(path="/run/v.sock") is None
+    assert obstacle("Offline") is None
+
+
 def test_a_disk_s_removal_wipes_only_the_pool_that_it_has_emptied_and_names_the_trash(monkeypatch):
     pool = {"name": "p", "disks": ["/a", "/moved", "/leaving"]}
     item = {"metadata": {"name": "n", "annotations": {}}, "spec": {"pools": [pool]}}

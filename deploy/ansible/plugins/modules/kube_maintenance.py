@@ -75,6 +75,8 @@ GUARD_LEVEL = 11
 HOLD_PREFIX = "hold.basalt.storage/"
 # States of a replica that is in sync and in service (`is_usable` in controlplane/model/src/replica_view.rs).
 USABLE = ("Online", "Leaving")
+# End of the path of a vfio-user socket (`suffix` in libs/desired/src/vhost.rs).
+VFIO_USER_SUFFIX = ".nvme"
 
 
 class Maintenance:
@@ -173,8 +175,15 @@ class Maintenance:
         if self.members:
             found.append(majority_obstacle(self.kube.basalt("members")["members"], self.members))
         if self.storage:
-            found += [volume_obstacle(it, self.name) for it in self.kube.basalt("volumes")["volumes"]]
+            volumes = self.kube.basalt("volumes")["volumes"]
+            # The sockets of a daemon that is down keep their last state.
+            if (guests := guest_obstacle(volumes, self.name)) and not self.is_offline():
+                found.append(guests)
+            found += [volume_obstacle(it, self.name) for it in volumes]
         return listed([text for text in found if text]) or None
+
+    def is_offline(self) -> bool:
+        return bool(self.kube.basalt("nodes", self.name)["nodes"][0]["status"] == "Offline")
 
     def give_back(self) -> None:
         if "targets" in self.begun and self.storage and not self.kube.check_mode:
@@ -216,7 +225,7 @@ class Maintenance:
         silent = [it["id"] for it in kube.basalt("members")["members"] if it["active"] is False]
         found = [f"member {it} does not answer" for it in self.members if it in silent]
         if self.storage:
-            if kube.basalt("nodes", self.name)["nodes"][0]["status"] == "Offline":
+            if self.is_offline():
                 return "its daemon is not connected"
             for volume in kube.basalt("volumes")["volumes"]:
                 states = [it["state"] for it in volume["replicaStates"] if it["node"] == self.name]
@@ -232,6 +241,19 @@ def majority_obstacle(members: list[Json], stopping: list[int]) -> str | None:
     if len(voters) == 1 or 2 * len(staying) > len(voters):
         return None
     return f"only {len(staying)} of the control plane's {len(voters)} members answer on other nodes"
+
+
+def guest_obstacle(volumes: list[Json], node: str) -> str | None:
+    """Names the volumes whose guests do not reconnect (`guests_on` in controlplane/model/src/release.rs)."""
+    named = listed(
+        [
+            volume["name"]
+            for volume in volumes
+            for it in volume.get("sockets", [])
+            if it["node"] == node and it["connected"] and it.get("path", "").endswith(VFIO_USER_SUFFIX)
+        ]
+    )
+    return f"the vfio-user guests of the volumes {named} would lose their disks: stop them" if named else None
 
 
 def volume_obstacle(volume: Json, node: str) -> str | None:
