@@ -59,6 +59,7 @@ pub(super) struct Session {
     config_read: Option<u64>,
     /// Generation that was announced since the last start of a queue.
     config_announced: Option<u64>,
+    config_seen: SeenConfig,
 }
 
 impl Session {
@@ -72,6 +73,7 @@ impl Session {
             last_message: None,
             config_read: None,
             config_announced: None,
+            config_seen: SeenConfig::default(),
         })
     }
 
@@ -89,7 +91,14 @@ impl Session {
             progress = progress.or(self.take_message(device)?);
         }
         if D::HAS_CONFIG {
-            self.announce(device.generation());
+            let generation = device.generation();
+            if self.config_seen.update(generation, || device.config()) && self.queues.dirty.is_on() {
+                tracing::warn!(
+                    "a disk was resized during a live migration, and its guest may miss the new size; \
+                     check the size in the guest afterwards"
+                );
+            }
+            self.announce(generation);
         }
         Ok(progress)
     }
@@ -270,7 +279,40 @@ impl Session {
     }
 }
 
+/// Configuration space at the last poll. Its generation also moves with the state of the device.
+#[derive(Default)]
+struct SeenConfig {
+    generation: Option<u64>,
+    space: Vec<u8>,
+}
+
+impl SeenConfig {
+    /// True if the space has changed. It is read only for a new generation.
+    #[inline]
+    fn update(&mut self, generation: u64, read: impl FnOnce() -> Vec<u8>) -> bool {
+        if self.generation == Some(generation) {
+            return false;
+        }
+        let before = std::mem::replace(self, Self { generation: Some(generation), space: read() });
+        before.generation.is_some() && before.space != self.space
+    }
+}
+
 fn addresses(message: &Message) -> Result<Addresses, SessionError> {
     let VhostUserVringAddr { descriptor, available, used, .. } = message.field(0)?;
     Ok(Addresses { descriptors: descriptor, available, used })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SeenConfig;
+
+    #[test]
+    fn a_resize_counts_once_and_a_connection_or_a_change_of_state_never() {
+        let mut seen = SeenConfig::default();
+        assert!(!seen.update(4, || vec![1]));
+        assert!(!seen.update(5, || vec![1]));
+        assert!(seen.update(6, || vec![2]));
+        assert!(!seen.update(6, || vec![2]));
+    }
 }
