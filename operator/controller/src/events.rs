@@ -3,7 +3,6 @@
 //! An event refers to its object by name and UID and needs no live object: it can tell why the object is
 //! gone. A message that is repeated soon raises the count of the existing event.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,6 +16,8 @@ use kube::api::{Api, Patch, PatchParams, PostParams};
 use kube::{Client, Error};
 use serde_json::json;
 
+use crate::expiring::ExpiringMap;
+
 /// Longest note of an event that the apiserver takes (kubernetes 1.34, `pkg/apis/core/validation/events.go`).
 const NOTE_BYTES_MAX: usize = 1024;
 /// Namespace of events about objects that have none: the apiserver takes this one and `kube-system` (the same
@@ -24,15 +25,13 @@ const NOTE_BYTES_MAX: usize = 1024;
 const NAMESPACE: &str = "default";
 /// Time in which a repeated event is counted in the one that is there. Events live for an hour by default.
 const COUNTED: Duration = Duration::from_secs(360);
-/// Maximum number of events that are remembered; beyond that, a repeated one is written anew.
-const REMEMBERED_MAX: usize = 4096;
 
 /// Writes events to one apiserver. Clones share their memory.
 #[derive(Clone)]
 pub(crate) struct Recorder {
     api: Api<Event>,
     instance: String,
-    published: Arc<Mutex<BTreeMap<EventKey, RecordedEvent>>>,
+    published: Arc<Mutex<ExpiringMap<EventKey, RecordedEvent>>>,
 }
 
 /// Key of an event: two events with the same key are one, counted twice.
@@ -49,13 +48,13 @@ struct EventKey {
 struct RecordedEvent {
     event: String,
     count: i32,
-    last: Instant,
 }
 
 impl Recorder {
     /// Writes as `instance`, which events name.
     pub(crate) fn new(client: Client, instance: String) -> Self {
-        Self { api: Api::namespaced(client, NAMESPACE), instance, published: Arc::default() }
+        let published = Arc::new(Mutex::new(ExpiringMap::new(COUNTED)));
+        Self { api: Api::namespaced(client, NAMESPACE), instance, published }
     }
 
     /// Publishes an event about a cluster-scoped object.
@@ -69,7 +68,7 @@ impl Recorder {
             reason: event.reason.clone(),
             note: shortened(&event.note).to_owned(),
         };
-        let before = self.recall(&key);
+        let before = self.published().get(&key, Instant::now()).cloned();
         let published = match before {
             Some(before) => match self.count(before).await {
                 // The event itself was deleted, or has expired.
@@ -78,7 +77,7 @@ impl Recorder {
             },
             None => self.create(regarding, &key).await?,
         };
-        self.published().insert(key, published);
+        self.published().insert(key, published, Instant::now());
         Ok(())
     }
 
@@ -98,29 +97,17 @@ impl Recorder {
             ..Event::default()
         };
         self.api.create(&PostParams::default(), &event).await?;
-        Ok(RecordedEvent { event: name, count: 1, last: Instant::now() })
+        Ok(RecordedEvent { event: name, count: 1 })
     }
 
     async fn count(&self, before: RecordedEvent) -> Result<RecordedEvent, Error> {
         let count = before.count.saturating_add(1);
         let series = json!({ "series": { "count": count, "lastObservedTime": MicroTime(Timestamp::now()) } });
         self.api.patch(&before.event, &PatchParams::default(), &Patch::Merge(series)).await?;
-        Ok(RecordedEvent { count, last: Instant::now(), ..before })
+        Ok(RecordedEvent { count, ..before })
     }
 
-    /// Returns the recent event with this key. Older ones are forgotten at the limit.
-    fn recall(&self, key: &EventKey) -> Option<RecordedEvent> {
-        let mut published = self.published();
-        if published.len() >= REMEMBERED_MAX {
-            published.retain(|_, published| published.last.elapsed() < COUNTED);
-            if published.len() > REMEMBERED_MAX / 2 {
-                published.clear();
-            }
-        }
-        published.get(key).filter(|event| event.last.elapsed() < COUNTED).cloned()
-    }
-
-    fn published(&self) -> MutexGuard<'_, BTreeMap<EventKey, RecordedEvent>> {
+    fn published(&self) -> MutexGuard<'_, ExpiringMap<EventKey, RecordedEvent>> {
         self.published.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -14,9 +14,9 @@ pub struct Leadership {
     end: Arc<Mutex<Option<Instant>>>,
 }
 
-/// Error: another process may lead.
+/// Error: an action has missed its deadline, after which another process may lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("this process may not act any more: its lease could not be renewed in time")]
+#[error("the request timed out, or the leader lease expired")]
 pub struct LeadershipLost;
 
 impl Leadership {
@@ -43,7 +43,8 @@ impl Leadership {
         end.filter(|end| *end > Instant::now())
     }
 
-    /// Runs an action, and gives it up at the deadline.
+    /// Runs an action, and gives it up at the deadline that holds at its start. A renewal does not extend
+    /// that deadline, because callers rely on it as the timeout of a request that hangs.
     ///
     /// # Errors
     /// [`LeadershipLost`] after the deadline. When that passed during the action, it is not known whether the

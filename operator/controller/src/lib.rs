@@ -13,6 +13,7 @@ pub mod control_plane;
 pub mod dead_nodes;
 pub mod election;
 mod events;
+mod expiring;
 mod groups;
 pub mod grpc;
 pub mod install;

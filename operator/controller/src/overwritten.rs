@@ -2,38 +2,46 @@
 //!
 //! Reconciling such a copy would repeat its events and end in a conflict. The watch brings the newer one.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use kube::api::ObjectMeta;
 
+use crate::expiring::ExpiringMap;
+
 /// Time for which a version counts as overwritten. A restored apiserver may bring it back.
 pub(crate) const REMEMBERED: Duration = Duration::from_secs(5);
-/// Maximum number of versions; at the limit all are forgotten.
-const VERSIONS_MAX: usize = 4096;
 
 /// UID and resource version.
 type Version = (String, String);
 
-/// Overwritten versions, each with the time of the write.
-#[derive(Debug, Default)]
-pub(crate) struct Overwritten(Mutex<BTreeMap<Version, Instant>>);
+/// Recently overwritten versions.
+#[derive(Debug)]
+pub(crate) struct Overwritten(Mutex<ExpiringMap<Version, ()>>);
+
+impl Default for Overwritten {
+    fn default() -> Self {
+        Self(Mutex::new(ExpiringMap::new(REMEMBERED)))
+    }
+}
 
 impl Overwritten {
-    pub(crate) fn insert(&self, object: &ObjectMeta) {
-        let mut versions = self.lock();
-        if versions.len() >= VERSIONS_MAX {
-            versions.clear();
+    /// Remembers the version of `before`, unless the write that returned `after` has changed nothing.
+    pub(crate) fn insert(&self, before: &ObjectMeta, after: &ObjectMeta) {
+        // Removing the last finalizer deletes the object, and the answer still has the old version.
+        if before.resource_version == after.resource_version && before.finalizers == after.finalizers {
+            return;
         }
-        versions.extend(version(object).map(|key| (key, Instant::now())));
+        if let Some(key) = version(before) {
+            self.lock().insert(key, (), Instant::now());
+        }
     }
 
     pub(crate) fn contains(&self, object: &ObjectMeta) -> bool {
-        version(object).is_some_and(|key| self.lock().get(&key).is_some_and(|at| at.elapsed() < REMEMBERED))
+        version(object).is_some_and(|key| self.lock().get(&key, Instant::now()).is_some())
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Version, Instant>> {
+    fn lock(&self) -> MutexGuard<'_, ExpiringMap<Version, ()>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -54,9 +62,14 @@ mod tests {
             ..ObjectMeta::default()
         };
         let overwritten = Overwritten::default();
-        overwritten.insert(&object("a", "1"));
+        overwritten.insert(&object("a", "1"), &object("a", "1"));
+        assert!(!overwritten.contains(&object("a", "1")), "the write has changed nothing");
+        overwritten.insert(&object("a", "1"), &object("a", "2"));
         assert!(overwritten.contains(&object("a", "1")));
         assert!(!overwritten.contains(&object("a", "2")));
         assert!(!overwritten.contains(&object("b", "1")));
+        let held = ObjectMeta { finalizers: Some(vec!["last".to_owned()]), ..object("b", "1") };
+        overwritten.insert(&held, &object("b", "1"));
+        assert!(overwritten.contains(&held), "the write has deleted it");
     }
 }

@@ -80,7 +80,7 @@ pub(crate) async fn reconcile_cached<K: Managed, C: ControlPlane>(
     if context.store.has_overwritten(&*object) {
         return Ok(Action::requeue(REMEMBERED));
     }
-    Box::pin(reconcile(object, context)).await
+    reconcile(object, context).await
 }
 
 /// Delay before the next try after an error.
@@ -110,13 +110,12 @@ async fn steps<K: Managed, C: ControlPlane>(
     let mut object = (*object).clone();
     let mut progress = Progress::default();
     let (mut unavailable, mut has_recorded) = (None, false);
-    let (mut definition, mut has_definition) = (Definition::default(), false);
+    let mut definition: Option<Definition> = None;
     let mut working = context.waves.enter();
     for _ in 0..STEPS_MAX {
         // The CRD is read after the object: a deletion comes from a user only if the CRD still exists then.
-        if object.meta().deletion_timestamp.is_some() && !has_definition {
-            definition = context.leadership.within(context.store.definition::<K>()).await?;
-            has_definition = true;
+        if object.meta().deletion_timestamp.is_some() && definition.is_none() {
+            definition = Some(context.leadership.within(context.store.definition::<K>()).await?);
         }
         let seen = match unavailable.take() {
             Some(message) => Seen::Unreachable { message },
@@ -133,7 +132,7 @@ async fn steps<K: Managed, C: ControlPlane>(
             }
             continue;
         }
-        let plan = object.plan(&definition, &seen, &progress, Timestamp::now());
+        let plan = object.plan(&definition.clone().unwrap_or_default(), &seen, &progress, Timestamp::now());
         object = publish(object, &plan, context).await?;
         match plan.finalizer {
             Finalizer::Keep => (),

@@ -72,9 +72,7 @@ impl Store {
         let params = PatchParams::apply(FIELD_MANAGER).force();
         let api: Api<K> = Api::all(self.client.clone());
         let stored = api.patch_status(&object.name_any(), &params, &Patch::Apply(&patch)).await?;
-        if stored.resource_version() != object.resource_version() {
-            self.overwritten.insert(object.meta());
-        }
+        self.overwritten.insert(object.meta(), stored.meta());
         Ok(stored)
     }
 
@@ -118,7 +116,7 @@ impl Store {
         let params = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
         let api: Api<K> = Api::all(self.client.clone());
         let stored = api.patch(&object.name_any(), &params, &Patch::Merge(&patch)).await?;
-        self.overwritten.insert(object.meta());
+        self.overwritten.insert(object.meta(), stored.meta());
         Ok(stored)
     }
 
