@@ -54,7 +54,7 @@ pub(crate) fn report(
             CONDITION,
             false.into(),
             "Incomplete",
-            format!("some pods can reach listeners: {gaps}"),
+            format!("some pods might reach listeners: {gaps}"),
         );
     }
     let exempt = if observed.cluster.spec.firewall.exempt.is_empty() { "" } else { "firewall.exempt, " };

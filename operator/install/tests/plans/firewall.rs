@@ -50,7 +50,7 @@ fn the_condition_names_what_is_left_open() {
     world.report_firewall("a", &receipt);
     world.report_firewall("b", "nft has failed");
     let gaps = "node/b: nft has failed; node/c: it has not set the present rules yet";
-    assert_eq!(world.isolation(), format!("Incomplete: some pods can reach listeners: {gaps}"));
+    assert_eq!(world.isolation(), format!("Incomplete: some pods might reach listeners: {gaps}"));
     world.report_firewall("b", &receipt);
     world.report_firewall("c", &receipt);
     let whole = world.isolation();
