@@ -2,8 +2,9 @@
 
 use std::fs::{self, File};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use basalt_e2e::fabric::{DEADLINE, Fabric, Fault, MEMBERS, Node, Writers};
+use basalt_e2e::pods::wait_until;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -53,16 +54,20 @@ pub(crate) fn rebalanced(fabric: &Fabric) -> Result<()> {
         fabric.apply("Volume", name, &spec)?;
     }
     let statuses = names.iter().map(|name| fabric.healthy(name)).collect::<Result<Vec<_>>>()?;
+    // Among equal volumes, the one with the lowest id moves first.
+    let loaded = statuses.iter().min_by_key(|status| status["volumeId"].as_str()).context("no volume")?;
+    // A plan gives no target to a standby that has yet to report the hosts. A target that is alone on its
+    // node never needs its standby, so the plan does not depend on those reports.
+    for (name, status) in names.into_iter().zip(&statuses) {
+        serve_from(fabric, name, if status == loaded { Node::ALL[0] } else { Node::ALL[1] })?;
+    }
     fabric.cluster.basalt(&["drain", &empty, "--cancel"])?;
-    let plan = rebalance(&["--dry-run"])?;
-    let moved = statuses.iter().find(|status| status["volumeId"] == plan["plan"]["moves"][0]["volumeId"]);
-    let Some(nqn) = moved.and_then(|status| status["nqn"].as_str()) else {
-        anyhow::bail!("no move: {plan:#}")
-    };
-    let mut writers = Writers::start(nqn)?;
+    wait_until("the volumes are free to move", || check_copies(&rebalance(&["--dry-run"])?, loaded))?;
+    let mut writers = Writers::start(loaded["nqn"].as_str().context("no NQN")?)?;
     writers.go_on()?;
     let started = rebalance(&["--bandwidth=16Mi"])?;
     ensure!(started["rebalance"]["state"] == "Running", "{started:#}");
+    check_copies(&started, loaded)?;
     MEMBERS.iter().try_for_each(|member| fabric.signal(member, Signal::KILL))?;
     MEMBERS.iter().try_for_each(|member| fabric.restart(member))?;
     eprintln!("{}", fabric.cluster.basalt(&["rebalance", "--status", "--wait"])?);
@@ -70,10 +75,32 @@ pub(crate) fn rebalanced(fabric: &Fabric) -> Result<()> {
     writers.stop()?;
     let after = rebalance(&["--dry-run"])?;
     ensure!(after["plan"]["moves"] == json!([]), "the next plan is not empty: {after:#}");
+    let nodes = after["plan"]["nodes"].as_array().context("no nodes")?;
+    ensure!(nodes.iter().all(|node| node["targets"] == 1), "the targets are uneven: {after:#}");
     for name in names {
         fabric.healthy(name)?;
     }
     let on_empty = |pool: &&Value| pool["node"] == empty && pool["takenBytes"].as_u64() >= Some(32 << 20);
     ensure!(after["plan"]["pools"].as_array().into_iter().flatten().any(|pool| on_empty(&pool)), "{after:#}");
     names.iter().try_for_each(|name| fabric.delete("volumes", name))
+}
+
+/// Brings the target of a volume with two replicas to the node of one of them.
+fn serve_from(fabric: &Fabric, name: &str, node: Node) -> Result<()> {
+    if fabric.target(name)? != node {
+        fabric.cluster.basalt(&["volume", "move", name])?;
+    }
+    wait_until("the target has moved", || {
+        ensure!(fabric.target(name)? == node, "{name} is not served by {node}");
+        Ok(())
+    })
+}
+
+/// Checks that a plan moves two replicas, and that one belongs to the volume with this status.
+fn check_copies(output: &Value, status: &Value) -> Result<()> {
+    let moves = output["plan"]["moves"].as_array().context("no plan")?;
+    let replicas = || moves.iter().filter(|planned| planned["move"] == "replica");
+    let has_volume = replicas().any(|planned| planned["volumeId"] == status["volumeId"]);
+    ensure!(replicas().count() == 2 && has_volume, "other moves are planned: {output:#}");
+    Ok(())
 }
