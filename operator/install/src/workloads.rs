@@ -289,6 +289,8 @@ fn daemon(spec: &StorageClusterSpec, storage: &Storage, members: &[MemberStatus]
     pod.container["env"] = json!([
         {"name": "BASALT_CONTROL_FILE", "value": format!("{CONTROL_DIR}/{ENDPOINTS}")},
         {"name": "BASALT_VHOST_DIR", "value": sockets},
+        // Unless this is fixed, each arena of glibc keeps the freed buffers of a backup job (mallopt(3)).
+        {"name": "MALLOC_MMAP_THRESHOLD_", "value": "131072"},
         {"name": "BASALT_PIN_EXCLUSIVE_ONLY", "value": spec.daemon.exclusive_only.to_string()},
         {"name": "BASALT_CPU_REQUEST_MILLIS", "valueFrom": {"resourceFieldRef": {"resource": "requests.cpu", "divisor": "1m"}}},
     ]);

@@ -224,6 +224,12 @@ fn settings_of_checksums_reach_daemons_as_variables_that_older_images_ignore() {
 }
 
 #[test]
+fn daemons_have_a_fixed_threshold_for_giving_memory_back() {
+    let env: Vec<Value> = parse(World::installed().template("basaltd-a")["containers"][0]["env"].clone());
+    assert!(env.contains(&json!({"name": "MALLOC_MMAP_THRESHOLD_", "value": "131072"})));
+}
+
+#[test]
 fn the_csi_controller_gets_a_certificate_only_for_snapshot_metadata() {
     let mut world = World::installed();
     assert!(!world.template("basalt-csi-controller")["volumes"].to_string().contains("secret"));
