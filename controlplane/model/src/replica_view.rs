@@ -142,7 +142,8 @@ impl Node {
             volumes.iter().filter_map(|volume| Some(format!("{}: {}", volume.name, of_volume(volume)?)));
         let snapshots = snapshots.iter().filter_map(|snapshot| {
             let placement = snapshot.placements().find(drained)?;
-            let why = blocker(placement, snapshot.replication.as_ref(), &snapshot.state)?;
+            let why = blocker(placement, snapshot.replication.as_ref(), &snapshot.state);
+            let why = awaited_repair(snapshot, placement).or(why)?;
             Some(format!("snapshot {}: {why}", snapshot.name))
         });
         volumes.chain(snapshots).collect()
@@ -167,6 +168,20 @@ impl Replication {
             others.find_map(|copy| Some(format!("the replica on node {}: {}", copy.node(), copy.trouble()?)))
         })
     }
+}
+
+/// Reason why the holder in a pool stays: each other holder has bad blocks that are not bad everywhere.
+fn awaited_repair(snapshot: &Snapshot, pool: &Placement) -> Option<String> {
+    let (set, found) = (snapshot.replication.as_ref()?, snapshot.integrity.as_ref()?);
+    let own = set.members().find(|holder| holder.placement == *pool && !holder.is_lost())?;
+    let lacks_blocks =
+        |holder: &Replica| found.damage.iter().any(|it| it.node == *holder.node() && it.blocks > found.lost);
+    let waits = set.members().count() > 1 && set.members().filter(|it| it.id != own.id).all(lacks_blocks);
+    waits.then(|| {
+        "this pool may have the only good copy of a block, and must be readable for the repair. Abandon the \
+         pool only if its disks are lost"
+            .to_owned()
+    })
 }
 
 /// Reason why no replica can be read. A failover is transient, and does not count.

@@ -15,7 +15,7 @@ use crate::replication::{Replica, ReplicaPolicy, Stage};
 use crate::snapshot::Snapshot;
 use crate::volume::{Lifecycle, Volume, VolumeHealth};
 use basalt_clock::planted;
-use basalt_desired::ReplicaRole;
+use basalt_desired::{IntegrityReport, ReplicaRole};
 use basalt_ids::ReplicaId;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -379,25 +379,46 @@ impl Review<'_> {
         self.steps.push(Step::Add { placement });
     }
 
-    /// Removes the replicas that `is_surplus` selects, except those whose removal is not safe yet. While a
-    /// volume has bad blocks, its replicas go to the trash: a disk may yet give a block that was not copied.
+    /// Removes the replicas that `is_surplus` selects, except those whose removal is not safe yet.
     pub(super) fn remove(&mut self, is_surplus: impl Fn(&Replica) -> bool) {
-        let (state, id) = (self.state, self.id);
-        let going = self
-            .replication
-            .replicas
-            .iter()
-            .filter(|replica| is_surplus(replica) && state.may_remove(id, replica.id));
+        self.remove_or_evict(|_| false, is_surplus);
+    }
+
+    /// Removes surplus replicas, and preserves each that may have the only good copy of a block.
+    ///
+    /// A snapshot's holder stays for the scrubs to repair from, unless it is `in_the_way` of a new replica. A
+    /// volume's replica is out of sync, so it goes to the trash. So does each intact one while the volume has
+    /// bad blocks: a disk may yet give a block that was not copied.
+    pub(super) fn remove_or_evict(
+        &mut self,
+        in_the_way: impl Fn(&Replica) -> bool,
+        is_surplus: impl Fn(&Replica) -> bool,
+    ) {
+        let (state, id, replicas) = (self.state, self.id, &self.replication.replicas);
+        let is_volume = state.volumes.contains_key(&id);
         let is_bad =
             |replica: &Replica| integrity::report(&replica.internal.observed).is_some_and(|it| it.bad > 0);
         let saves = state.level >= FeatureLevel::DAMAGED_SOURCES
-            && state.volumes.contains_key(&id)
-            && self.replication.replicas.iter().any(is_bad)
+            && is_volume
+            && replicas.iter().any(is_bad)
             && !planted!("mixed-damaged-source-deleted");
-        self.steps.extend(going.map(|replica| {
-            let trash_id = (saves && replica.is_intact()).then(|| new_id(self.random));
-            Step::Remove { replica: replica.id, trash_id }
-        }));
+        for replica in replicas.iter().filter(|it| is_surplus(it) && state.may_remove(id, it.id)) {
+            let is_needed = self.may_have_only_good_block(replica, &is_surplus);
+            if is_needed && !is_volume && replica.role.is_member() && !in_the_way(replica) {
+                continue;
+            }
+            let is_useful = replica.is_intact() || (is_needed && replica.in_sync_until.is_some());
+            let trash_id = (saves && is_useful).then(|| new_id(self.random));
+            self.steps.push(Step::Remove { replica: replica.id, trash_id });
+        }
+    }
+
+    /// Returns true if a member has bad blocks, and none that stays is known to have all good ones of `copy`.
+    fn may_have_only_good_block(&self, copy: &Replica, is_surplus: impl Fn(&Replica) -> bool) -> bool {
+        let staying = self.replication.members().filter(|it| !is_surplus(it) && self.is_available(it));
+        !copy.is_lost()
+            && self.replication.members().filter_map(counted).any(|report| report.bad > 0)
+            && !staying.filter_map(counted).any(|report| covers(report, copy))
     }
 
     pub(super) fn set_role(&mut self, replica: &Replica, role: ReplicaRole) {
@@ -438,6 +459,19 @@ impl Review<'_> {
     pub(super) fn has_writable_pool(&self, replica: &Replica) -> bool {
         self.state.nodes.get(replica.node()).is_some_and(|node| node.has_online(&replica.placement.pool))
     }
+}
+
+/// Returns the last report of a replica's bad blocks. A new replica shows none until it has counted them.
+fn counted(copy: &Replica) -> Option<&IntegrityReport> {
+    integrity::report(&copy.internal.observed).filter(|report| report.unverified.is_some() || report.bad > 0)
+}
+
+/// Returns true if each bad block of a report is bad in `copy` too. Beyond the listed offsets, counts decide.
+fn covers(report: &IntegrityReport, copy: &Replica) -> bool {
+    let Some(own) = counted(copy) else { return report.bad == 0 };
+    let listed_until = own.bad_offsets.last().filter(|_| own.bad > own.bad_offsets.len() as u64);
+    let is_bad = |at: &u64| own.bad_offsets.contains(at) || listed_until.is_some_and(|last| at > last);
+    report.bad <= own.bad && report.bad_offsets.iter().all(is_bad)
 }
 
 fn zone_shared(label: &str) -> Problem {

@@ -4,13 +4,12 @@
 
 use super::repair::Goal;
 use super::{Review, Step};
-use crate::integrity;
 use crate::node::Problem;
 use crate::placement::{Placement, Selector};
 use crate::replication::{Replica, Replication};
 use crate::snapshot::Snapshot;
 use crate::volume::Volume;
-use basalt_desired::{IntegrityReport, ReplicaRole};
+use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 use std::time::Duration;
 
@@ -60,13 +59,11 @@ impl Review<'_> {
         let follows = |copy: &Replica| source.at(&copy.placement).is_some();
         let holders = copies.members().filter(|holder| follows(holder) && self.is_available(holder)).count();
         let lacks = |replica: &&Replica| !replica.is_lost() && copies.at(&replica.placement).is_none();
-        let at_limit = copies.replicas.len() >= ReplicaId::PER_VOLUME_MAX
-            && source.replicas.iter().any(|replica| lacks(&replica));
-        let newest_other =
-            copies.replicas.iter().rfind(|copy| !follows(copy)).filter(|_| at_limit).map(|copy| copy.id);
+        let needs_slot = source.replicas.iter().any(|replica| lacks(&replica));
+        let evicted = self.copy_to_evict(|copy| !follows(copy)).filter(|_| needs_slot);
         let in_the_way = |copy: &Replica| {
             let takes_node = source.on(copy.node()).is_some_and(|replica| !(is_stalled && replica.is_lost()));
-            (takes_node || newest_other == Some(copy.id)) && holders > 0
+            (takes_node && holders > 0) || evicted == Some(copy.id)
         };
         let kept = self.kept_for_clones(|copy| !follows(copy) && !in_the_way(copy));
         self.remove_copies(in_the_way, |copy| match follows(copy) {
@@ -115,14 +112,25 @@ impl Review<'_> {
         }
         kept.extend(beside_source.filter(|copy| !copy.is_lost()).map(|copy| copy.id));
         let is_other = |copy: &Replica| !retained.contains(&copy.id) && !kept.contains(&copy.id);
-        let copies = &self.replication.replicas;
-        let at_limit = copies.len() >= ReplicaId::PER_VOLUME_MAX && retained.len() < goal.count;
-        let newest_absent = copies.iter().rfind(|copy| is_other(copy) && !copy.is_online()).map(|it| it.id);
-        let in_the_way = |copy: &Replica| at_limit && newest_absent == Some(copy.id);
+        let needs_slot = retained.len() < goal.count;
+        let evicted = self.copy_to_evict(|copy| is_other(copy) && !copy.is_online()).filter(|_| needs_slot);
+        let in_the_way = |copy: &Replica| evicted == Some(copy.id);
         self.remove_copies(in_the_way, |copy| {
             is_other(copy) && (is_redundant || copy.is_lost() || !copy.role.is_member() || in_the_way(copy))
         });
         self.place(&goal, &retained, None);
+    }
+
+    /// Returns the replica that frees a slot of a full list: the newest that `may_go` selects. There is none
+    /// unless one of the others is an available holder.
+    fn copy_to_evict(&self, may_go: impl Fn(&Replica) -> bool) -> Option<ReplicaId> {
+        let copies = self.replication;
+        if copies.replicas.len() < ReplicaId::PER_VOLUME_MAX
+            || !copies.members().any(|holder| !may_go(holder) && self.is_available(holder))
+        {
+            return None;
+        }
+        copies.replicas.iter().rfind(|copy| may_go(copy)).map(|copy| copy.id)
     }
 
     /// Returns the replicas among `others` that a clone still needs.
@@ -139,39 +147,15 @@ impl Review<'_> {
         kept
     }
 
-    /// Removes surplus replicas. While the snapshot has bad blocks, a holder stays until a remaining one has
-    /// all its good blocks, because scrubs repair only from holders. One in the way of a new replica goes.
+    /// Removes surplus replicas, and polls for as long as one has to stay.
     fn remove_copies(
         &mut self,
         in_the_way: impl Fn(&Replica) -> bool,
         is_surplus: impl Fn(&Replica) -> bool,
     ) {
-        let copies = self.replication;
-        if copies.replicas.iter().any(&is_surplus) {
+        if self.replication.replicas.iter().any(&is_surplus) {
             self.notes.timers.wake_in(RESTORE_POLL);
+            self.remove_or_evict(in_the_way, is_surplus);
         }
-        let has_bad_blocks = copies.members().filter_map(counted).any(|report| report.bad > 0);
-        let staying = copies.members().filter(|holder| !is_surplus(holder) && self.is_available(holder));
-        let reports: Vec<&IntegrityReport> = staying.filter_map(counted).collect();
-        let is_needed = |copy: &Replica| {
-            has_bad_blocks
-                && copy.role.is_member()
-                && !copy.is_lost()
-                && !reports.iter().any(|report| covers(report, copy))
-        };
-        self.remove(|copy| is_surplus(copy) && (in_the_way(copy) || !is_needed(copy)));
     }
-}
-
-/// Returns the last report of a replica's bad blocks. A new replica shows none until it has counted them.
-fn counted(copy: &Replica) -> Option<&IntegrityReport> {
-    integrity::report(&copy.internal.observed).filter(|report| report.unverified.is_some() || report.bad > 0)
-}
-
-/// Returns true if each bad block of a report is bad in `copy` too. Beyond the listed offsets, counts decide.
-fn covers(report: &IntegrityReport, copy: &Replica) -> bool {
-    let Some(own) = counted(copy) else { return report.bad == 0 };
-    let listed_until = own.bad_offsets.last().filter(|_| own.bad > own.bad_offsets.len() as u64);
-    let is_bad = |at: &u64| own.bad_offsets.contains(at) || listed_until.is_some_and(|last| at > last);
-    report.bad <= own.bad && report.bad_offsets.iter().all(is_bad)
 }

@@ -1,5 +1,6 @@
 //! Evacuations of failing disks, and replacements of dead ones.
 
+use super::integrity::{bad, clean};
 use super::played::*;
 use super::*;
 use basalt_desired::Renewal;
@@ -435,6 +436,27 @@ fn a_working_copy_of_a_snapshot_makes_way_only_for_enough_sound_others() {
     assert!(played.state.snapshots()[&id].placements().any(|at| at.node == node(0)));
     played.lost = None;
     played.revive(1);
+    played.tick(40);
+    assert!(played.is_renewed(), "{:?}", played.notice(0));
+}
+
+#[test]
+fn the_only_good_block_of_a_snapshot_holds_a_replacement_up() {
+    let mut played = serving(2, 2);
+    played.take(0, 0, 0);
+    played.change(VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() }).unwrap();
+    played.deviate(|n, seen| {
+        let is_volume = seen.size == Bytes(16 << 20);
+        seen.integrity = Some(if is_volume || n == 0 { clean() } else { bad(&[0]) });
+    });
+    played.replace_one_of_two(PoolHealth::Online, sound());
+    played.tick(40);
+    assert_eq!(played.replicas(), [1]);
+    assert!(!played.is_renewed());
+    let snapshots: Vec<_> = played.state.snapshots().values().cloned().collect();
+    let notice = played.state.nodes()[&node(0)].disk_notices(&[], &snapshots).pop().unwrap();
+    assert!(notice.message.contains("only good copy of a block"), "{notice:?}");
+    played.deviate(|_, seen| seen.integrity = Some(clean()));
     played.tick(40);
     assert!(played.is_renewed(), "{:?}", played.notice(0));
 }

@@ -10,11 +10,11 @@ fn with(checksums: Option<bool>) -> VolumeSpec {
     VolumeSpec { checksums, ..replicated(1) }
 }
 
-fn clean() -> IntegrityReport {
+pub(super) fn clean() -> IntegrityReport {
     IntegrityReport { unverified: Some(0), ..IntegrityReport::default() }
 }
 
-fn bad(offsets: &[u64]) -> IntegrityReport {
+pub(super) fn bad(offsets: &[u64]) -> IntegrityReport {
     let bad = offsets.len() as u64;
     IntegrityReport { bad, found: bad, bad_offsets: offsets.into(), ..clean() }
 }
@@ -197,6 +197,22 @@ fn a_block_is_lost_only_if_every_in_sync_copy_is_bad() {
 }
 
 #[test]
+fn found_blocks_stay_counted_while_their_replica_is_out_of_sync() {
+    for (level, while_away) in [(FeatureLevel::CONTROLLERS, 0), (FeatureLevel::RELEASE_0_3, 4)] {
+        let mut played = Played::of_level(level, 2);
+        played.create(0, replicated(2)).unwrap();
+        played
+            .deviate(|n, seen| seen.integrity = Some(IntegrityReport { found: 4 * u64::from(n), ..clean() }));
+        assert_eq!(played.integrity().found, 4);
+        played.lose(1);
+        assert_eq!((played.members(), played.integrity().found), (vec![0], while_away));
+        played.revive(1);
+        played.pass(60);
+        assert_eq!((played.members(), played.integrity().found), (vec![0, 1], 4));
+    }
+}
+
+#[test]
 fn only_lost_blocks_of_the_volume_itself_are_to_be_overwritten() {
     let mut played = Played::checksummed();
     for (second, offset, remedy) in [
@@ -235,6 +251,52 @@ fn an_abandoned_holder_goes_with_the_last_good_block() {
     played.ask(Mutation::AbandonNode { name: node(1) }).unwrap();
     assert_eq!(played.find_in_snapshot([bad(&[0]), clean(), bad(&[0])]), [0, 2]);
     assert_eq!(played.integrity().state, IntegrityState::Damaged);
+}
+
+#[test]
+fn an_absent_replica_goes_to_the_trash_if_it_may_have_the_only_good_block() {
+    for (absent, others, saved) in [(clean(), bad(&[0]), 1), (bad(&[0]), clean(), 0)] {
+        let mut played = Played::of_level(FeatureLevel::SUPPORTED, 2);
+        played.create(0, replicated(2)).unwrap();
+        played.blocks = &[512; 3];
+        played.add_node(2, "");
+        played.deviate(move |n, seen| {
+            seen.integrity = Some(if n == 1 { absent.clone() } else { others.clone() });
+        });
+        played.lose(1);
+        played.pass(600);
+        played.pass(5);
+        assert_eq!(played.replicas(), [0, 2]);
+        played.revive(1);
+        assert_eq!(played.state.trash().entries().len(), saved);
+    }
+}
+
+#[test]
+fn an_absent_holder_frees_its_slot_only_while_another_is_available() {
+    let mut played = Played::of_level(FeatureLevel::SUPPORTED, 3);
+    played.blocks = &[512; 6];
+    played.create(0, replicated(3)).unwrap();
+    played.take(0, 0, 0);
+    played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
+    played.lose(1);
+    for n in 3..6 {
+        played.lose(n - 1);
+        played.pass(600);
+        if n == 5 {
+            played.unheard.extend([0, 5]);
+        }
+        played.add_node(n, "");
+        played.tick(40);
+    }
+    let holders = |played: &Played| {
+        let snapshot = played.state.snapshot_named(&snapshot_name(0)).unwrap();
+        nodes_of(snapshot.replication.as_ref().unwrap().members())
+    };
+    assert_eq!(holders(&played), [0, 1, 2, 3, 4, 5]);
+    played.unheard.clear();
+    played.tick(5);
+    assert_eq!(holders(&played), [0, 1, 2, 3, 5]);
 }
 
 #[test]
