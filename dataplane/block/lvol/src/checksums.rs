@@ -45,6 +45,10 @@ pub(crate) struct Checksums {
     pub(crate) mismatches: [AtomicU64; DISKS_MAX],
     /// Counter of the events that may change the suspects of a volume.
     pub(crate) changes: AtomicU64,
+    /// Reads of data that verifiers have sent to the disks.
+    pub(crate) verifier_reads_begun: AtomicU64,
+    /// Reads of data that have returned to their verifiers.
+    pub(crate) verifier_reads_ended: AtomicU64,
     /// Pages that have had suspects since the import. Locked only for those.
     suspect_pages: Mutex<BTreeSet<u64>>,
     poison: [u8; 16],
@@ -107,6 +111,8 @@ impl Checksums {
             cache: PageCache::new(CHECKSUM_MEMORY_DEFAULT),
             mismatches: std::array::from_fn(|_| AtomicU64::new(0)),
             changes: AtomicU64::new(0),
+            verifier_reads_begun: AtomicU64::new(0),
+            verifier_reads_ended: AtomicU64::new(0),
             suspect_pages: Mutex::default(),
             poison: poison.to_le_bytes(),
         }

@@ -73,6 +73,18 @@ impl LogicalVolume {
         }
     }
 
+    /// Reads of data that all verifiers of its pool have sent to the disks.
+    #[must_use]
+    pub fn verifier_reads_begun(&self) -> u64 {
+        self.shared.pool.checksums.verifier_reads_begun.load(Ordering::SeqCst)
+    }
+
+    /// Reads among [`Self::verifier_reads_begun`] that have returned.
+    #[must_use]
+    pub fn verifier_reads_ended(&self) -> u64 {
+        self.shared.pool.checksums.verifier_reads_ended.load(Ordering::SeqCst)
+    }
+
     /// Returns a verifier that works until the next fence.
     #[must_use]
     pub fn verifier(&self, handle: &Handle) -> Verifier {

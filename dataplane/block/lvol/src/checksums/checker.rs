@@ -6,6 +6,7 @@
 use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ pub(crate) struct Checker {
     pub(crate) volume: Arc<VolumeShared>,
     pub(crate) handle: Handle,
     disks: LazyChannels,
+    counts_reads: bool,
 }
 
 /// Locked units of one disk.
@@ -80,7 +82,17 @@ pub(crate) async fn lock_units(handle: &Handle, page: Pinned, units: Range<u64>)
 
 impl Checker {
     pub(crate) fn new(volume: &Arc<VolumeShared>, handle: &Handle) -> Self {
-        Self { volume: Arc::clone(volume), handle: handle.clone(), disks: LazyChannels::default() }
+        Self {
+            volume: Arc::clone(volume),
+            handle: handle.clone(),
+            disks: LazyChannels::default(),
+            counts_reads: false,
+        }
+    }
+
+    /// Checker of a verifier. Its reads are counted, so that a scrub can tell them from load.
+    pub(crate) fn of_verifier(volume: &Arc<VolumeShared>, handle: &Handle) -> Self {
+        Self { counts_reads: true, ..Self::new(volume, handle) }
     }
 
     pub(crate) fn checksums(&self) -> &Checksums {
@@ -466,8 +478,18 @@ impl Checker {
     async fn read_units(&self, units: Range<u64>) -> Result<Buffer, IoError> {
         let (disk, block) = (self.disk(units.start)?, self.volume.pool.block);
         let buffer = |units: u64| self.handle.buffers().take_or_allocate(length(units) * PAGE_BYTES);
-        let read =
-            |first, count| disk.read(self.lba_of(first), block.blocks_in(count * UNIT_BYTES), buffer(count));
+        let note = |reads: &AtomicU64| {
+            if self.counts_reads {
+                reads.fetch_add(1, SeqCst);
+            }
+        };
+        let read = async |first: u64, count: u64| {
+            note(&self.checksums().verifier_reads_begun);
+            let data =
+                disk.read(self.lba_of(first), block.blocks_in(count * UNIT_BYTES), buffer(count)).await;
+            note(&self.checksums().verifier_reads_ended);
+            data
+        };
         let (count, most) =
             (units.end - units.start, block.bytes_of(self.volume.info.max_transfer()) / UNIT_BYTES);
         if count <= most {

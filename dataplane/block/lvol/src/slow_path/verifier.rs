@@ -55,7 +55,7 @@ impl Verifier {
 
     pub(crate) fn new(volume: &Arc<VolumeShared>, handle: &Handle, fence_count: u64) -> Self {
         let in_flight = Rc::new(RefCell::new(volume.pool.grace_periods.register()));
-        Self(Rc::new(SlowPath::new(Rc::new(Checker::new(volume, handle)), in_flight, fence_count)))
+        Self(Rc::new(SlowPath::new(Rc::new(Checker::of_verifier(volume, handle)), in_flight, fence_count)))
     }
 
     /// Reads and checks pages. One that matches an untrusted checksum is trusted from then on.

@@ -131,6 +131,7 @@ impl<'a> Source<'a> {
 
     /// Scrubs a range within the node's rate. A mirror yields to its hosts by itself. A local step is
     /// followed by a pause of its own length, and by a longer one if the pool's disks were in use meanwhile.
+    /// Reads of other scrubs are no such use, or the holders of a snapshot would all yield to each other.
     pub(super) async fn step(&mut self, range: Range<u64>) -> Result<Scrubbed, CallError> {
         let copy = self.copy;
         let handle = &copy.shared.node.handle;
@@ -144,10 +145,12 @@ impl<'a> Source<'a> {
             Steps::Local(local) => in_time(copy, local.scrub(range)).await?,
         };
         let requests = || copy.shared.node.pools.requests(&copy.spec.borrow().pool);
+        let ended = copy.device.verifier_reads_ended();
         let (before, now) = (requests(), handle.precise_now());
         let took = now.since(began).min(PAUSE_BASE_MAX);
         handle.sleep_until(now + took).await;
-        if requests() != before {
+        // A disk counts a read before its verifier does, so all reads that overlap the pause are left out.
+        if requests().saturating_sub(before) > copy.device.verifier_reads_begun() - ended {
             handle.sleep_until(now + took * BUSY_FACTOR).await;
         }
         Ok(found)

@@ -1,17 +1,21 @@
 //! Checksums of data, and their scrubs.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_agent::{Agent, AgentConfig, DesiredNode, DesiredVolume, DiskHealth, Reason, VolumeHealth};
+use basalt_bdev::MeteredDevice;
 use basalt_desired::{IntegrityReport, ReplicaRole};
+use basalt_device_mem::{DelayDevice, Delays};
+use basalt_lvol::VolumeStatus;
 use basalt_reactor::Handle;
 
 use crate::cluster::{Cluster, replication};
 use crate::node::{Node, desired, eventually, holders, settled, tombstone, wanted};
 use crate::rot::rot;
 use crate::snapshots::snapshot;
-use crate::support::{Bytes, MIB, run, volume_id};
+use crate::support::{Bytes, MIB, ram, run, volume_id};
 
 fn checked(mut volume: DesiredVolume, request: Option<u64>) -> DesiredVolume {
     (volume.policy.checksums, volume.policy.scrub_request) = (true, request);
@@ -145,6 +149,48 @@ fn the_scrub_of_a_released_volume_does_not_keep_its_pool_open() {
         settled(&handle, &agent).await;
         handle.sleep(Duration::from_secs(1)).await;
         assert_eq!(holders(&node, "/disk"), 0);
+    });
+}
+
+#[test]
+fn a_local_scrub_yields_to_a_host_but_not_to_the_scrub_of_a_peer() {
+    run(5, |handle| async move {
+        let delays = Delays { read: Duration::from_millis(50), ..Delays::default() };
+        let disk = MeteredDevice::new(Arc::new(DelayDevice::new(ram(64 * MIB), delays)), Arc::default());
+        let node = Rc::<Node>::default();
+        node.disks.borrow_mut().insert("/disk".into(), Ok(Arc::new(disk)));
+        let agent = node.start_with(&handle, AgentConfig::default()).await;
+        apply(&agent, 1, checked(wanted(1, 16 * MIB), None)).await;
+        settled(&handle, &agent).await;
+        let bytes = Bytes::open(&handle, &*node.device(volume_id(1)));
+        for offset in (0..16 * MIB).step_by(1 << 16) {
+            bytes.write(offset, &vec![7; 1 << 16]).await.unwrap();
+        }
+        let scrub = async |request: u64| {
+            let began = handle.now();
+            apply(&agent, request, checked(wanted(1, 16 * MIB), Some(request))).await;
+            integrity(&handle, &agent, |seen| seen.scrubbed_request == request).await;
+            handle.now().since(began)
+        };
+        let alone = scrub(2).await;
+
+        let Some(VolumeStatus::Ready(_, device)) = agent.pool("pool").unwrap().volume(volume_id(1)) else {
+            panic!("the volume is not in service");
+        };
+        let verifier = device.verifier(&handle);
+        let peer = handle.spawn(async move { while verifier.digest(0..4096).await.is_ok() {} });
+        let with_peer = scrub(3).await;
+        let host = handle.spawn(async move { while bytes.read(MIB, 4096).await.is_ok() {} });
+        let other_host = Bytes::open(&handle, &*node.device(volume_id(1)));
+        let other_host = handle.spawn(async move { while other_host.read(MIB, 4096).await.is_ok() {} });
+        let with_hosts = scrub(4).await;
+        for task in [peer, host, other_host] {
+            assert!(!task.is_done(), "a read has failed");
+            task.abort();
+        }
+        // Reports lag by up to 2 seconds, and the long pauses add more than 5.
+        let bound = alone + Duration::from_secs(3);
+        assert!(with_peer < bound && bound < with_hosts, "{alone:?}, {with_peer:?}, {with_hosts:?}");
     });
 }
 
