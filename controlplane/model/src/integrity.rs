@@ -3,6 +3,7 @@
 //! The summary is stored with its object, so statuses, commands, pages and metrics all show the same. Blocks
 //! have 4 KiB. A block that a volume shares with its snapshots counts once for each of them.
 
+use crate::command::FeatureLevel;
 use crate::ids::{NodeName, SnapshotName, Timestamp};
 use crate::node::Problem;
 use crate::placement::Placement;
@@ -36,7 +37,7 @@ pub struct Integrity {
     /// Time from which on a scrub is overdue; `None` without a schedule.
     #[serde(default, skip_serializing_if = "is_default")]
     pub overdue_at: Option<Timestamp>,
-    /// Blocks that have failed their checksums since their pools were opened.
+    /// Blocks that have failed their checksums since their pools were opened, also in copies out of sync.
     #[serde(default, skip_serializing_if = "is_default")]
     pub found: u64,
     /// Blocks that the last scrub repaired.
@@ -258,6 +259,7 @@ impl Volume {
         &self,
         snapshots: impl Iterator<Item = &'a Snapshot>,
         now: Timestamp,
+        level: FeatureLevel,
     ) -> Integrity {
         let since = self.integrity.as_ref().map_or(now, |known| known.since);
         let copies = holders(self.replication.as_ref(), &self.placement, &self.observed, &self.state);
@@ -267,6 +269,7 @@ impl Volume {
             (!copy.owes_scrub(&policy), copy.report.and_then(|report| report.scrubbed_at), is_target(copy))
         });
         let mut own = Integrity::of_blocks(&copies, None, since).with_scrubs(newest.as_slice(), &policy);
+        own.found = found_by_all(self.replication.as_ref(), level).unwrap_or(own.found);
         own.scrub_percent = copies.into_iter().filter(is_target).find_map(Holder::scrub_percent);
         own.overdue_at.take_if(|_| self.lifecycle != Lifecycle::Active);
         let kept = snapshots.filter(|snapshot| !snapshot.is_going() && !is_faulted(&snapshot.state));
@@ -276,7 +279,7 @@ impl Volume {
 
 impl Snapshot {
     /// Computes its summary. Each holder scrubs its own copy, and one that is away is not waited for.
-    pub(crate) fn summary(&self, now: Timestamp) -> Integrity {
+    pub(crate) fn summary(&self, now: Timestamp, level: FeatureLevel) -> Integrity {
         let since = self.integrity.as_ref().map_or(now, |known| known.since);
         let mut copies = holders(self.replication.as_ref(), &self.placement, &self.observed, &self.state);
         let blocks = Integrity::of_blocks(&copies, Some(&self.name), since);
@@ -284,7 +287,8 @@ impl Snapshot {
             copies.retain(|copy| copy.is_online);
         }
         let scrub_percent = copies.iter().copied().filter_map(Holder::scrub_percent).min();
-        Integrity { scrub_percent, ..blocks.with_scrubs(&copies, &self.policy) }
+        let found = found_by_all(self.replication.as_ref(), level).unwrap_or(blocks.found);
+        Integrity { scrub_percent, found, ..blocks.with_scrubs(&copies, &self.policy) }
     }
 }
 
@@ -326,6 +330,14 @@ fn holders<'a>(
             report: report(&member.internal.observed),
         })
         .collect()
+}
+
+/// Sums the found blocks of all replicas, in sync or not, so that the return of one is no new finding.
+/// Returns `None` without replicas, and while a member of an older release must compute the same summary.
+fn found_by_all(replication: Option<&Replication>, level: FeatureLevel) -> Option<u64> {
+    let replicas = &replication.filter(|_| level >= FeatureLevel::RELEASE_0_3)?.replicas;
+    let reports = replicas.iter().filter_map(|replica| report(&replica.internal.observed));
+    Some(reports.map(|seen| seen.found).fold(0, u64::saturating_add))
 }
 
 fn is_faulted(state: &VolumeState) -> bool {

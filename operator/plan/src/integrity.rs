@@ -44,7 +44,13 @@ pub(crate) fn events(
     };
     if new.found_blocks > old.found_blocks {
         let count = new.found_blocks;
-        warn("CorruptionFound", &format!("blocks that failed their checksums: {count}; check its disks"));
+        let hint = "the metric basalt_disk_checksum_errors_total names the disk";
+        let found = format!("blocks that failed their checksums: {count}; {hint}");
+        // The message names a node only while blocks are bad. The summary has no place of repaired ones.
+        match new.message.as_ref().filter(|_| new.bad_blocks > 0) {
+            Some(message) => warn("CorruptionFound", &format!("{found}; {message}")),
+            None => warn("CorruptionFound", &found),
+        }
     }
     if new.conflicting_blocks > old.conflicting_blocks {
         let count = new.conflicting_blocks;

@@ -100,7 +100,7 @@ impl State {
             } else if let Change::Snapshot(id) = change
                 && let Some(snapshot) = self.snapshots.get_mut(id).filter(|one| one.policy.checksums)
             {
-                snapshot.integrity = Some(snapshot.summary(context.command.issued_at));
+                snapshot.integrity = Some(snapshot.summary(context.command.issued_at, self.level));
                 volumes.insert(snapshot.source);
             }
         }
@@ -109,7 +109,7 @@ impl State {
 
     pub(super) fn summarize_volume(&mut self, context: &mut Context<'_>, id: VolumeId) {
         let Some(volume) = self.volumes.get(&id).filter(|volume| volume.spec.has_checksums()) else { return };
-        let summary = Some(volume.summary(self.snapshots_of(id), context.command.issued_at));
+        let summary = Some(volume.summary(self.snapshots_of(id), context.command.issued_at, self.level));
         if let Some(volume) = self.volumes.get_mut(&id).filter(|volume| volume.integrity != summary) {
             (volume.integrity, volume.modified) = (summary, context.revision);
             context.changed(Change::Volume(id));

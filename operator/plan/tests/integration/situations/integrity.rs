@@ -85,6 +85,16 @@ fn each_finding_is_told_once() {
 }
 
 #[test]
+fn a_finding_says_where_to_look() {
+    let mut world = online();
+    for (found, bad, place) in [(1, vec![], "basalt_disk_checksum_errors_total"), (2, vec![0], "on node n")] {
+        assert_eq!(report(&mut world, found, &bad, 0)[0], "CorruptionFound");
+        let note = &world.events["v"][0].note;
+        assert!(note.contains(place), "{note}");
+    }
+}
+
+#[test]
 fn a_snapshot_tells_of_its_own_loss() {
     let mut world = online();
     world.create_snapshot("s", "v", ReclaimPolicy::Delete);
