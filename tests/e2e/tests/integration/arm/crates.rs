@@ -45,8 +45,9 @@ fn all(#[values(Pages::Small, Pages::Large)] pages: Pages) {
 /// is the number for property tests.
 fn run(pages: Pages, cases: &str, skipped: &[&str], deadline: Duration) {
     let list = std::env::var("BASALT_ARM_TESTS").expect("cargo xtask arm names the programs");
-    // Tests find golden files and basaltd by the paths of their build, so the guest gets those folders in the
-    // same places.
+    // Tests find golden files, the manual and basaltd by the paths of their build, so the guest gets those
+    // folders in the same places.
+    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().join("docs");
     let folders: BTreeSet<&str> = list
         .lines()
         .flat_map(|line| {
@@ -54,6 +55,7 @@ fn run(pages: Pages, cases: &str, skipped: &[&str], deadline: Duration) {
             [Path::new(source).parent(), Path::new(program).ancestors().nth(2)]
         })
         .map(|folder| folder.unwrap().to_str().unwrap())
+        .chain(manual.to_str())
         .collect();
     let shares = folders.iter().enumerate().flat_map(|(index, folder)| {
         let folder = folder.replace(',', ",,");

@@ -9,14 +9,17 @@ while read -r folder; do
 done <<<"$SHARES"
 
 export TMPDIR=/mnt
+# Tests open thousands of sockets, and no service manager has raised the kernel's limit.
+ulimit -n 65536
 failed=
 while IFS=$'\t' read -r folder program; do
     name=${folder##*/}/${program##*/}
     host-call running "${name%-*}"
     step "${name%-*}"
     (
-        # A child that one test starts would hold the flock locks of another.
-        [[ $folder != */reactor ]] || export RUST_TEST_THREADS=1
+        # A child that one test starts would hold the flock locks of another, and a test of xdp measures the
+        # memory of its process.
+        [[ ! $folder =~ /(reactor|device-uring|daemon|xdp)$ ]] || export RUST_TEST_THREADS=1
         # shellcheck disable=SC2086 # Lists of options.
         cd "$folder" && "$program" $SKIPPED </dev/null
     ) || failed+=" ${name%-*}"
