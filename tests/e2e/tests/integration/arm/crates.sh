@@ -17,9 +17,9 @@ while IFS=$'\t' read -r folder program; do
     host-call running "${name%-*}"
     step "${name%-*}"
     (
-        # A child that one test starts would hold the flock locks of another, and a test of xdp measures the
-        # memory of its process.
-        [[ ! $folder =~ /(reactor|device-uring|daemon|xdp)$ ]] || export RUST_TEST_THREADS=1
+        # A child that one test starts would hold the flock locks of another, and some tests measure the
+        # memory of their process.
+        [[ ! $folder =~ /(reactor|device-uring|daemon|xdp|device-nvmf)$ ]] || export RUST_TEST_THREADS=1
         # shellcheck disable=SC2086 # Lists of options.
         cd "$folder" && "$program" $SKIPPED </dev/null
     ) || failed+=" ${name%-*}"
