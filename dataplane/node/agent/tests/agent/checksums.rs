@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use basalt_agent::{Agent, AgentConfig, DesiredNode, DesiredVolume, DiskHealth, Reason, VolumeHealth};
@@ -10,6 +11,7 @@ use basalt_desired::{IntegrityReport, ReplicaRole};
 use basalt_device_mem::{DelayDevice, Delays};
 use basalt_lvol::VolumeStatus;
 use basalt_reactor::Handle;
+use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use crate::cluster::{Cluster, replication};
 use crate::node::{Node, desired, eventually, holders, settled, tombstone, wanted};
@@ -259,4 +261,51 @@ fn a_conflict_is_reported_without_a_scrub_and_stays_unverified() {
         cluster.until(|cluster| seen(cluster).conflicts == 1);
         assert!(seen(&cluster).unverified > Some(0) && seen(&cluster).scrubbed_at.is_none());
     }
+}
+
+#[test]
+fn only_a_lone_replica_warns_that_it_adopts_blocks() {
+    let warnings = Arc::new(AtomicUsize::new(0));
+    let _guard = tracing::subscriber::set_default(AdoptionWarnings(Arc::clone(&warnings)));
+    let mut cluster = Cluster::new().serve(2);
+    cluster.write(0, 1).unwrap();
+    cluster.volumes[0].policy.checksums = true;
+    cluster.send();
+    let seen = |cluster: &Cluster, node| cluster.report(node, 1).unwrap().integrity.unwrap_or_default();
+    cluster.until(|cluster| (0..2).all(|node| seen(cluster, node).unverified == Some(0)));
+    assert!(seen(&cluster, 0).adopted > 0);
+    assert_eq!(warnings.load(Ordering::Relaxed), 0);
+    drop(cluster);
+
+    run(6, |handle| async move {
+        let (_node, agent) = filled(&handle, wanted(1, 4 * MIB), 4).await;
+        apply(&agent, 2, checked(wanted(1, 4 * MIB), None)).await;
+        integrity(&handle, &agent, |seen| seen.unverified == Some(0)).await;
+    });
+    assert_eq!(warnings.load(Ordering::Relaxed), 1);
+}
+
+/// Subscriber that counts the warnings of adopted blocks.
+struct AdoptionWarnings(Arc<AtomicUsize>);
+
+impl Subscriber for AdoptionWarnings {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        *metadata.level() == Level::WARN && metadata.fields().field("blocks_so_far").is_some()
+    }
+
+    fn event(&self, _: &Event<'_>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+
+    fn enter(&self, _: &span::Id) {}
+
+    fn exit(&self, _: &span::Id) {}
 }

@@ -329,3 +329,21 @@ fn only_an_unused_pool_shares_its_checksum_memory_with_a_later_one() {
         });
     }
 }
+
+#[test]
+fn an_unused_pool_gets_checksum_memory_for_an_added_disk() {
+    run(42, |handle| async move {
+        let node = Node::with_disk("/disk", 64 * MIB);
+        node.disks.borrow_mut().insert("/second".into(), Ok(ram(64 * MIB)));
+        let config =
+            AgentConfig { checksum_memory: 1000, checksum_budget: 200_000, ..AgentConfig::default() };
+        let agent = node.start_with(&handle, config).await;
+        agent.apply(desired(1)).await.unwrap();
+        let id = settled(&handle, &agent).await.pools[0].id;
+        let before = agent.pool_counts()[0].checksum_memory;
+
+        agent.apply(on_disks(2, id, &["/disk", "/second"])).await.unwrap();
+        settled(&handle, &agent).await;
+        assert!(agent.pool_counts()[0].checksum_memory > before);
+    });
+}
