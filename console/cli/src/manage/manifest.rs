@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{Kind, Request};
+use crate::output::print_warning;
 
 /// Parses YAML documents; JSON is one. A list, as `kubectl get` writes it, stands for its items.
 pub(super) fn parse(text: &str, allows_removal: bool) -> anyhow::Result<Vec<Request>> {
@@ -72,11 +73,21 @@ fn request(document: &Value, allows_removal: bool) -> anyhow::Result<Request> {
     let patch = document["spec"].clone();
     ensure!(patch.is_object(), "spec is missing, or has no fields");
     let zone = document["metadata"]["labels"].get(ZONE_LABEL).filter(|_| kind == Kind::Node).cloned();
+    if let Some(warning) = ignored_polling(document) {
+        print_warning(&format!("node {}: {warning}", excerpt(name, LINE_CHARS_MAX)));
+    }
     let edit = Box::new(move |spec: &mut Value| {
         merge_with_zone(spec, &patch, zone.as_ref());
         Ok(())
     });
     Ok(Request { kind, name: name.to_owned(), exists: None, allows_removal, edit })
+}
+
+/// Returns a warning for a node's polling annotation, which only the operator can follow.
+pub(super) fn ignored_polling(document: &Value) -> Option<&'static str> {
+    let is_set = !document["metadata"]["annotations"]["basalt.storage/polling"].is_null();
+    (is_set && document["kind"] == "StorageNode")
+        .then_some("basalt.storage/polling has no effect without Kubernetes: start the daemon with --polling")
 }
 
 /// Merges fields into a `spec`. A field that is left out stays, null resets one, and a list or a set of

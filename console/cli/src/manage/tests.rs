@@ -296,6 +296,14 @@ fn a_source_is_created_before_what_is_made_from_it() {
 }
 
 #[test]
+fn the_polling_annotation_of_a_node_gets_a_warning() {
+    let mut node = json!({"kind": "StorageNode", "metadata": {"annotations": {"team": "a"}}});
+    assert_eq!(manifest::ignored_polling(&node), None);
+    node["metadata"]["annotations"]["basalt.storage/polling"] = json!("busy");
+    assert!(manifest::ignored_polling(&node).unwrap().ends_with("--polling"));
+}
+
+#[test]
 fn a_small_size_without_a_unit_gets_a_warning() {
     let warning = |size: Value| volume::missing_unit(&serde_json::from_value(size).unwrap());
     assert!(warning(json!(10)).unwrap().ends_with("write 10Gi"));
