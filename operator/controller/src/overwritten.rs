@@ -28,7 +28,8 @@ impl Default for Overwritten {
 impl Overwritten {
     /// Remembers the version of `before`, unless the write that returned `after` has changed nothing.
     pub(crate) fn insert(&self, before: &ObjectMeta, after: &ObjectMeta) {
-        // Removing the last finalizer deletes the object, and the answer still has the old version.
+        // Removing the last finalizer deletes the object, and the answer still has the old version
+        // (k8s.io/apiserver 0.34, `deleteWithoutFinalizers` in `pkg/registry/generic/registry/store.go`).
         if before.resource_version == after.resource_version && before.finalizers == after.finalizers {
             return;
         }
