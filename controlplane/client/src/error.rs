@@ -131,7 +131,7 @@ fn for_people(words: String) -> String {
              both alike"
         );
     }
-    words
+    basalt_wire::reword_disconnect(words)
 }
 
 /// Returns the message of a status for people: a member's own words, or why it was not reached.
@@ -154,6 +154,14 @@ mod tests {
 
     /// Answer of a TLS server to somebody who does not speak TLS: a fatal alert, unexpected message.
     const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 10];
+
+    #[test]
+    fn a_closed_tls_connection_is_reported_without_a_link() {
+        let cause = |message: &str| super::root_cause(&std::io::Error::other(message));
+        let closed = "peer closed connection without sending TLS close_notify: https://docs.rs/rustls";
+        assert_eq!(cause(closed), "the peer closed the connection");
+        assert_eq!(cause("broken pipe"), "broken pipe");
+    }
 
     #[tokio::test]
     async fn a_server_that_speaks_tls_is_told_from_one_that_is_not_there() {

@@ -164,7 +164,7 @@ fn cause(error: &(dyn std::error::Error + 'static)) -> String {
     while let Some(deeper) = deepest.source() {
         deepest = deeper;
     }
-    deepest.to_string()
+    basalt_wire::reword_disconnect(deepest.to_string())
 }
 
 /// Message for a status: the member's own, or the reason why the transport failed.
