@@ -1,7 +1,7 @@
 //! Image or device on this machine, which `qemu-nbd` serves to the worker.
 
 use std::fs::{self, File};
-use std::io::{Read as _, Seek as _, SeekFrom};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::os::unix::net::UnixStream;
@@ -16,6 +16,9 @@ use super::shell::{private_folder, tool};
 
 /// Time for `qemu-nbd` to start, and to end after its client.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for a device to become free. Linux 6.1 holds it for a second after a ring has unregistered it
+/// (`io_rsrc_node_ref_zero` in `io_uring/rsrc.c`).
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Settings of glibc for `qemu-nbd` (mallopt(3)). Without them, the buffers of its requests go back to the
 /// kernel and are faulted in again, which takes a third of its CPU time.
 const KEEP_BUFFERS: [(&str, &str); 2] =
@@ -86,12 +89,8 @@ impl Image {
         ensure!(kind.is_file() || kind.is_block_device(), "it is neither a file nor a block device");
         // O_EXCL fails on a block device that is in use (open(2)).
         let flags = if kind.is_file() { 0 } else { libc::O_EXCL };
-        let mut file = match File::options().read(true).custom_flags(flags).open(path) {
-            Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
-                bail!("it is in use: unmount it")
-            }
-            opened => opened?,
-        };
+        let open = || File::options().read(true).custom_flags(flags).open(path);
+        let mut file = retry_while_busy(BUSY_TIMEOUT, open)?;
         let head = read_head(&file)?;
         if let Some((name, ..)) = OTHER_FORMATS.iter().find(|it| format.is_none() && head.has(it.1, it.2)) {
             bail!("it is a {name} file: unpack it or use `qemu-img convert` first, or give --format raw");
@@ -189,6 +188,20 @@ impl Image {
     }
 }
 
+/// Repeats `open` on this thread while the device is in use.
+fn retry_while_busy<T>(timeout: Duration, mut open: impl FnMut() -> io::Result<T>) -> anyhow::Result<T> {
+    let began = Instant::now();
+    loop {
+        match open() {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                ensure!(began.elapsed() < timeout, "it is in use: unmount it");
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            result => return Ok(result?),
+        }
+    }
+}
+
 /// Returns the size of a sound qcow2 image that stands alone. The offsets are those of "Header" in QEMU's
 /// qcow2 specification.
 fn check_qcow2(path: &Path, head: &Head) -> anyhow::Result<u64> {
@@ -224,4 +237,20 @@ fn qemu_img(command: &mut Command) -> anyhow::Result<()> {
     let output = tool(command)?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_busy_device_is_awaited_and_only_until_the_timeout() {
+        let after = |code, timeout| {
+            let mut failure = Some(io::Error::from_raw_os_error(code));
+            retry_while_busy(timeout, || failure.take().map_or(Ok(()), Err))
+        };
+        after(libc::EBUSY, Duration::MAX).unwrap();
+        assert!(after(libc::EBUSY, Duration::ZERO).unwrap_err().to_string().contains("unmount it"));
+        assert!(after(libc::EACCES, Duration::MAX).is_err());
+    }
 }
