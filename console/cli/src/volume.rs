@@ -3,10 +3,13 @@
 
 use anyhow::{bail, ensure};
 use basalt_client::Client;
+use basalt_crds::share;
 use basalt_crds::vhost::SocketStatus;
 use basalt_model::{AnaState, Mutation, NodeName, PathObserved, ReplicaView, RunningTime, Volume};
+use kube::api::{Api, ListParams};
 
 use crate::claims::{self, Claims};
+use crate::kubernetes::Kubernetes;
 use crate::output::{Format, bytes, print_json, print_line};
 use crate::settings::Settings;
 use crate::space::Space;
@@ -90,7 +93,11 @@ pub(crate) async fn run(
             let (name, claims) = resolve(name).await?;
             let volume = cluster::volume_or_show_object(client, settings, &name, format).await?;
             let Some(volume) = volume else { return Ok(()) };
-            show(client, &volume, &claims, format).await
+            show(client, &volume, &claims, format).await?;
+            if format == Format::Table && claims.of(&volume).is_some() {
+                show_share(settings, &name).await;
+            }
+            Ok(())
         }
         VolumeCommand::Move { name: Some(name), to, takeover } => {
             let (name, claims) = resolve(name).await?;
@@ -165,6 +172,36 @@ async fn show(client: &Client, volume: &Volume, claims: &Claims, format: Format)
         branches(&rows).for_each(|line| print_line(&line));
     }
     Ok(())
+}
+
+/// Prints the share of a volume, if it has one. It lists by name, because users need no right to get Volumes.
+async fn show_share(settings: &Settings, name: &str) {
+    let read = async |kubernetes: &Kubernetes| {
+        let api = Api::<basalt_crds::Volume>::all(kubernetes.client.clone());
+        let parameters = ListParams::default().fields(&format!("metadata.name={name}"));
+        let listed = kubernetes.ask("list volumes", api.list(&parameters)).await;
+        listed.map(|list| list.items.first().and_then(share::State::of))
+    };
+    if let Some(state) = Box::pin(settings.read_optional("shares", read)).await {
+        print_line(&draw_share(&state));
+    }
+}
+
+fn draw_share(state: &share::State) -> String {
+    let mut lines = vec![format!("\nshare: {:?}", state.phase)];
+    if !state.message.is_empty() {
+        lines.push(state.message.replace(char::is_control, " "));
+    }
+    let mut rows = Vec::new();
+    if state.phase != share::Phase::Placing {
+        rows.push(["server", state.node.as_str(), state.pod.as_str()].map(str::to_owned));
+    }
+    for (node, client) in &state.clients {
+        let access = if client.read_only { "read-only" } else { "read-write" };
+        rows.push(["client", node.as_str(), access].map(str::to_owned));
+    }
+    lines.extend(branches(&rows));
+    lines.join("\n")
 }
 
 /// Returns a row for each path of a volume. While the volume is not served, the reported ANA states are
@@ -363,6 +400,16 @@ mod tests {
         let (_, below) = drawn.split_once(shown["iqn"].as_str().unwrap()).unwrap();
         assert!(below.contains("192.0.2.7:4420"), "{drawn}");
         assert_eq!(shown["portals"], shown["paths"]);
+    }
+
+    #[test]
+    fn a_share_shows_its_clients_and_its_server_once_placed() {
+        let json = r#"{"phase":"Serving","node":"a","pod":"nfs-1","clients":{"b":{"readOnly":true}}}"#;
+        let mut state: share::State = serde_json::from_str(json).unwrap();
+        assert_eq!(draw_share(&state), "\nshare: Serving\n├─ server  a  nfs-1\n└─ client  b  read-only");
+        state.phase = share::Phase::Placing;
+        state.message.push_str("no room");
+        assert_eq!(draw_share(&state), "\nshare: Placing\nno room\n└─ client  b  read-only");
     }
 
     #[test]
