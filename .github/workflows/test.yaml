@@ -25,10 +25,13 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged --cgroupns=host --volume /dev:/dev --volume /tmp
+      volumes: ["/usr/local/lib/android:/unused/android", "/usr/share/dotnet:/unused/dotnet"]
     env:
       BASALT_CACHE: /var/cache/basalt
       LONG_STEP: ${{ inputs.long-step }}
     steps:
+      # GitHub promises only 14 GB of free disk, which the builds and the guests exceed.
+      - run: rm -rf /unused/*/*
       - uses: actions/checkout@v5
         with:
           # Long steps build the earlier releases from the history.
@@ -43,6 +46,8 @@ jobs:
         with:
           init-shell: none
       - uses: actions/cache@v4
+        # The first job to end fills the key for good, and a long step builds only a part.
+        if: ${{ !inputs.long-step }}
         with:
           path: /var/cache/basalt
           key: basalt-${{ hashFiles('Cargo.lock', 'tests/kube/go/go.sum', 'tests/e2e/guest/*') }}
