@@ -15,6 +15,8 @@ use crate::workspace;
 const ANSIBLE: [&str; 3] = ["deploy/ansible", "tests/ansible", "pyproject.toml"];
 /// Pages of the docs that are part of a program or of the packages. Only tests read the others.
 const SHIPPED_PAGES: [&str; 2] = ["docs/reference/reasons.md", "docs/guide/standalone.md"];
+/// Folders that are part of no build.
+const UNBUILT: [&str; 2] = ["docs/images", ".github"];
 
 /// Effect of the changed files.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -64,8 +66,9 @@ impl Changes {
         for file in changed.iter().filter(|file| !is_ansible(file)) {
             let is_prose = file.extension().is_some_and(|extension| extension == "md")
                 && !SHIPPED_PAGES.iter().any(|page| file.starts_with(page));
+            let is_unbuilt = is_prose || UNBUILT.iter().any(|folder| file.starts_with(folder));
             match owner(file) {
-                _ if is_prose => tested.extend(readers(format!("/{}\"", file.display()))),
+                _ if is_unbuilt => tested.extend(readers(format!("/{}\"", file.display()))),
                 // Other crates include golden files and test modules.
                 Some(package) if file.starts_with(package.folder().join("tests")) => {
                     tested.push(package);
@@ -172,7 +175,9 @@ mod tests {
         );
         assert_eq!(of("docs/guide/claims.md").filterset(), "none() | package(=basalt-csi)");
         assert!(of("docs/guide/volumes.md").affect(Inputs::Programs));
-        assert_eq!(steps(of("docs/develop/arm.md")), [true, false, false, false]);
+        for file in ["docs/develop/arm.md", "docs/images/overview.png", ".github/workflows/weekly.yaml"] {
+            assert_eq!(steps(of(file)), [true, false, false, false], "{file}");
+        }
         assert!(of("docs/reference/reasons.md").affect(Inputs::Programs));
         let ansible =
             |file| [Inputs::Ansible, Inputs::AnsibleOrPrograms].map(|inputs| of(file).affect(inputs));

@@ -172,6 +172,9 @@ fn run_all<'a>(steps: &'a [Step], runner: &'a Runner<'a>, history: &History) -> 
             }
         }
     });
+    if commit.is_none() && steps.iter().any(|step| step.tier == Tier::Long) {
+        eprintln!("warning: the tree was not one clean commit, so --resume will repeat steps of this run");
+    }
     report.not_run(schedule.waiting().collect());
     report
 }

@@ -489,7 +489,7 @@ fn other_builds() -> Result<Vec<Step>> {
         Step::new(
             "arm",
             "Arm under emulation: lints, the data plane's tests, Linux's host, a mixed cluster, images",
-            commands(&["xtask arm"]),
+            commands(&["xtask arm lints serve cluster images instructions", "xtask arm tests"]),
         ),
     ])
 }
