@@ -27,7 +27,12 @@ const SEARCHES: &[&str] = &[
     "a_superblock_slot_is_made_good",
     "a_group_of_the_journal_is_made_good",
     "many_changed_bits",
+    "so_does_a_pool_that_allocates_by_chunk",
+    "ageing::",
 ];
+/// Crates whose tests are mostly simulations in memory, which no page size can affect. They run only with the
+/// large pages.
+const SIMULATED: [&str; 5] = ["/agent\t", "/cache\t", "/lvol\t", "/mirror\t", "/replica\t"];
 
 #[test]
 #[ignore = "boots a guest and needs tests that are built for Arm; cargo xtask arm runs it"]
@@ -45,6 +50,8 @@ fn all(#[values(Pages::Small, Pages::Large)] pages: Pages) {
 /// is the number for property tests.
 fn run(pages: Pages, cases: &str, skipped: &[&str], deadline: Duration) {
     let list = std::env::var("BASALT_ARM_TESTS").expect("cargo xtask arm names the programs");
+    let is_due = |line: &&str| matches!(pages, Pages::Large) || !SIMULATED.iter().any(|it| line.contains(it));
+    let list: String = list.split_inclusive('\n').filter(is_due).collect();
     // Tests find golden files, the manual and basaltd by the paths of their build, so the guest gets those
     // folders in the same places.
     let manual = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().join("docs");
