@@ -21,7 +21,10 @@ use crate::{Bandwidth, Existing, READ_BYTES_MAX};
 /// File with the folder's identity.
 const ID_FILE: &str = ".basalt-folder";
 const STAGING: &str = ".staging";
-/// Age at which a staging file counts as abandoned.
+/// Time without a write after which a staging file counts as abandoned, by the file server's clock. A writer
+/// gives up earlier, and one that loses its file only fails.
+const STAGING_IDLE_MAX: Duration = STEP_MAX.saturating_mul(5);
+/// The same by this node's clock, which may differ. It serves a full store, where no file can be created.
 const STAGING_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Bytes that one step reads or writes.
 const STEP_BYTES: usize = 1 << 20;
@@ -153,9 +156,14 @@ impl Folder {
 
     fn sweep(&self) -> io::Result<()> {
         let staging = self.root.join(STAGING);
+        let modified = |path: &Path| if_present(fs::metadata(path).and_then(|metadata| metadata.modified()));
+        // Each probe creates a file here, which sets the folder's time (inode(7), "Last modification").
+        let Some(server_time) = modified(&staging)? else { return Ok(()) };
         for path in names(&staging)?.into_iter().map(|name| staging.join(name)) {
-            let modified = if_present(fs::metadata(&path).and_then(|metadata| metadata.modified()))?;
-            if modified.is_some_and(|time| time.elapsed().is_ok_and(|age| age > STAGING_AGE_MAX)) {
+            let Some(written) = modified(&path)? else { continue };
+            if server_time.duration_since(written).is_ok_and(|idle| idle > STAGING_IDLE_MAX)
+                || written.elapsed().is_ok_and(|age| age > STAGING_AGE_MAX)
+            {
                 if_present(fs::remove_file(path))?;
             }
         }

@@ -67,6 +67,21 @@ async fn a_probe_removes_only_old_staging_files() {
     );
 }
 
+#[tokio::test]
+async fn the_upload_of_a_killed_mover_goes_within_minutes_by_the_clock_of_the_file_server() {
+    let dir = tempfile::tempdir().unwrap();
+    let (staging, mut config) = (dir.path().join(".staging"), folder(dir.path()));
+    config.folder_id = open(&config).probe().await.unwrap();
+    let server_time = fs::metadata(&staging).unwrap().modified().unwrap() - Duration::from_secs(3 * 3600);
+    for (name, idle) in [("killed", 11 * 60), ("slow", 9 * 60)] {
+        let file = File::create(staging.join(name)).unwrap();
+        file.set_modified(server_time - Duration::from_secs(idle)).unwrap();
+    }
+    File::open(&staging).unwrap().set_modified(server_time).unwrap();
+    open(&config).probe().await.unwrap();
+    assert_eq!(["killed", "slow"].map(|name| staging.join(name).exists()), [false, true]);
+}
+
 /// One test, because the server takes seconds to start.
 #[tokio::test]
 async fn a_bucket_holds_backups_despite_faults() {
