@@ -34,13 +34,17 @@ pub(crate) fn draw(
             .to_owned(),
         "<rect width='1200' height='740' fill='white'/>".to_owned(),
     ];
-    for (name, period) in faults {
+    let last = faults.last().map_or(LEFT, |(_, period)| abscissa(run, period.end));
+    for (index, (name, period)) in faults.iter().enumerate() {
         let left = abscissa(run, period.start);
         let width = abscissa(run, period.end) - left;
         svg.push(format!(
             "<rect x='{left:.1}' y='130' width='{width:.1}' height='580' fill='#eee' stroke='white'/>"
         ));
-        svg.push(format!("<text transform='translate({left:.1} 125) rotate(-60)'>{name}</text>"));
+        // Short faults are narrower than their names, so the names are spread evenly.
+        let label = LEFT + (last - LEFT) * index as f64 / faults.len() as f64;
+        svg.push(format!("<path d='M{label:.1} 102L{left:.1} 130' stroke='#bbb'/>"));
+        svg.push(format!("<text transform='translate({label:.1} 100) rotate(-60)'>{name}</text>"));
     }
     let (mut rates, mut pauses) = (Vec::new(), Vec::new());
     let ends = (1..u32::MAX).map(|step| run.start + f64::from(step) * STEP_SECONDS);
