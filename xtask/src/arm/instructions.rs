@@ -9,8 +9,10 @@ use basalt_kube::packages::{self, Requirement};
 
 use super::trace::Trace;
 use crate::architecture::Architecture::{self, Amd64, Arm64};
-use crate::workspace;
+use crate::programs::Programs;
+use crate::progress::Progress;
 
+const PROGRAM: &str = "basalt-instructions";
 /// Most instructions that Arm may need for one of x86.
 const RATIO_MAX: f64 = 1.2;
 /// x86 processor with AVX2. QEMU has no AVX-512.
@@ -60,11 +62,8 @@ pub(super) fn compare() -> Result<()> {
 }
 
 fn build(architecture: Architecture) -> Result<PathBuf> {
-    let folder = workspace::target_dir()?.join("instructions");
-    let build =
-        ["build", "--release", "--config=profile.release.debug=false", "--package=basalt-instructions"];
-    super::succeeds(&mut architecture.cargo(&build, &folder, &[])?, "building basalt-instructions")?;
-    Ok(folder.join(architecture.target()).join("release/basalt-instructions"))
+    let package = format!("--package={PROGRAM}");
+    Ok(Programs::optimised(architecture, &[&package], &[PROGRAM], Progress::start())?.path(PROGRAM))
 }
 
 /// Runs the program. Returns its cases with their numbers of commands, and the instructions that ran.

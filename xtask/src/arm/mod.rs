@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::architecture::Architecture::Arm64;
 use crate::metadata::Metadata;
-use crate::programs::Programs;
+use crate::programs::{Programs, RELEASED};
 use crate::progress::Progress;
 use crate::workspace;
 
@@ -80,7 +80,7 @@ fn lints() -> Result<()> {
 
 fn quick() -> Result<()> {
     let selection = ["--lib", "--test=integration", "--profile=dev"].map(str::to_owned);
-    let list = build_tests(&selection, &workspace::target_dir()?.join("arm64-tests"), |name| name != DAEMON)?;
+    let list = build_tests(&selection, |name| name != DAEMON)?;
     let is_quick = |line: &&str| match line.contains("/integration-") {
         true => QUICK_TESTS.iter().any(|folder| line.contains(folder)),
         false => !SLOW_PROGRAMS.iter().any(|slow| line.contains(slow)),
@@ -92,15 +92,16 @@ fn quick() -> Result<()> {
 fn tests() -> Result<()> {
     // Optimised like the tests of this machine: long tests gain more under emulation than their build costs.
     let selection = ["--tests"].map(str::to_owned);
-    let list = build_tests(&selection, &workspace::target_dir()?.join("arm64-all-tests"), |_| true)?;
+    let list = build_tests(&selection, |_| true)?;
     succeeds(guest_test("crates::all")?.env("BASALT_ARM_TESTS", list), "the tests in the guest")
 }
 
 /// Builds tests of the data plane. Returns a line for each program: the folder of its crate, a tab, and its
 /// path.
-fn build_tests(selection: &[String], folder: &Path, is_wanted: fn(&str) -> bool) -> Result<String> {
+fn build_tests(selection: &[String], is_wanted: fn(&str) -> bool) -> Result<String> {
+    let folder = workspace::foreign_target_dir(Arm64)?;
     let mut cargo =
-        Arm64.cargo(&["test", "--no-run", "--message-format=json-render-diagnostics"], folder, &[])?;
+        Arm64.cargo(&["test", "--no-run", "--message-format=json-render-diagnostics"], &folder, &[])?;
     let metadata = Metadata::load()?;
     let crates = metadata.data_plane().map(|package| &package.name).filter(|name| is_wanted(name));
     cargo.args(selection).args(crates.map(|name| format!("--package={name}")));
@@ -126,7 +127,7 @@ fn test_programs(messages: &str) -> Vec<String> {
 
 fn cluster() -> Result<()> {
     let mut test = guest_test("cluster::")?;
-    test.env("BASALT_PROGRAMS", Programs::build()?.folder());
+    test.env("BASALT_PROGRAMS", Programs::for_tests(&RELEASED)?.folder());
     with_programs(test)
 }
 
