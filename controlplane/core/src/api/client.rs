@@ -345,6 +345,6 @@ pub enum EventKind {
     },
     /// The cluster's identity, feature level or members changed.
     Cluster,
-    /// The history has a gap (a snapshot was installed): every watcher must list again.
+    /// Events are missing (a snapshot was installed, or a long log replayed): every watcher must list again.
     Resync,
 }

@@ -4,6 +4,7 @@
 mod belonging;
 mod cluster;
 mod cordons;
+mod replay;
 mod reservations;
 mod sockets;
 mod trash;
