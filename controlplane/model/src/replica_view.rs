@@ -170,16 +170,17 @@ impl Replication {
     }
 }
 
-/// Reason why the holder in a pool stays: each other holder has bad blocks that are not bad everywhere.
+/// Reason why a pool's holder stays: the others are away, or have bad blocks that are not bad everywhere.
 fn awaited_repair(snapshot: &Snapshot, pool: &Placement) -> Option<String> {
     let (set, found) = (snapshot.replication.as_ref()?, snapshot.integrity.as_ref()?);
     let own = set.members().find(|holder| holder.placement == *pool && !holder.is_lost())?;
     let lacks_blocks =
         |holder: &Replica| found.damage.iter().any(|it| it.node == *holder.node() && it.blocks > found.lost);
-    let waits = set.members().count() > 1 && set.members().filter(|it| it.id != own.id).all(lacks_blocks);
+    let others = || set.members().filter(|it| it.id != own.id);
+    let waits = others().any(lacks_blocks) && others().all(|it| lacks_blocks(it) || !it.is_online());
     waits.then(|| {
-        "this pool may have the only good copy of a block, and must be readable for the repair. Abandon the \
-         pool only if its disks are lost"
+        "this pool may have the only good copy of a block, and must be readable for the repair. If its disk \
+         is lost, delete the snapshot, or take the pool out of service and abandon it (docs/operate/disks.md)"
             .to_owned()
     })
 }

@@ -414,7 +414,11 @@ impl Review<'_> {
     }
 
     /// Returns true if a member has bad blocks, and none that stays is known to have all good ones of `copy`.
-    fn may_have_only_good_block(&self, copy: &Replica, is_surplus: impl Fn(&Replica) -> bool) -> bool {
+    pub(super) fn may_have_only_good_block(
+        &self,
+        copy: &Replica,
+        is_surplus: impl Fn(&Replica) -> bool,
+    ) -> bool {
         let staying = self.replication.members().filter(|it| !is_surplus(it) && self.is_available(it));
         !copy.is_lost()
             && self.replication.members().filter_map(counted).any(|report| report.bad > 0)

@@ -121,8 +121,8 @@ impl Review<'_> {
         self.place(&goal, &retained, None);
     }
 
-    /// Returns the replica that frees a slot of a full list: the newest that `may_go` selects. There is none
-    /// unless one of the others is an available holder.
+    /// Returns the replica that frees a slot of a full list: the newest that `may_go` selects, if possible
+    /// one that no repair needs. There is none unless one of the others is an available holder.
     fn copy_to_evict(&self, may_go: impl Fn(&Replica) -> bool) -> Option<ReplicaId> {
         let copies = self.replication;
         if copies.replicas.len() < ReplicaId::PER_VOLUME_MAX
@@ -130,7 +130,10 @@ impl Review<'_> {
         {
             return None;
         }
-        copies.replicas.iter().rfind(|copy| may_go(copy)).map(|copy| copy.id)
+        let candidates = copies.replicas.iter().rev().filter(|copy| may_go(copy));
+        candidates
+            .min_by_key(|copy| copy.role.is_member() && self.may_have_only_good_block(copy, &may_go))
+            .map(|copy| copy.id)
     }
 
     /// Returns the replicas among `others` that a clone still needs.

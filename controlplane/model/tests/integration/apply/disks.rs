@@ -462,6 +462,46 @@ fn the_only_good_block_of_a_snapshot_holds_a_replacement_up() {
 }
 
 #[test]
+fn a_person_can_give_up_the_only_good_block_on_a_dead_second_disk() {
+    for keeps_snapshot in [false, true] {
+        let mut played = serving(2, 2);
+        played.take(0, 0, 0);
+        played.change(VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() }).unwrap();
+        played.deviate(|n, seen| {
+            let is_volume = seen.size == Bytes(16 << 20);
+            seen.integrity = Some(if is_volume || n == 0 { clean() } else { bad(&[0]) });
+            if n == 0 && !is_volume {
+                seen.health = VolumeHealth::Unavailable { reason: "DiskMissing".into(), message: "m".into() };
+            }
+        });
+        played.replace_one_of_two(PoolHealth::Online, sound());
+        played.tick(40);
+        let abandon = || Mutation::AbandonPool { node: node(0), pool: pool() };
+        assert!(matches!(played.ask(abandon()), Err(Refusal::PoolOnline { .. })));
+        let snapshots: Vec<_> = played.state.snapshots().values().cloned().collect();
+        let notice = played.state.nodes()[&node(0)].disk_notices(&[], &snapshots).pop().unwrap();
+        assert!(notice.message.contains("delete the snapshot"), "{notice:?}");
+        if keeps_snapshot {
+            let closed = Box::new(|n: u8, _: &basalt_desired::DesiredPool, seen: &mut PoolObserved| {
+                if n == 0 {
+                    seen.health = PoolHealth::Faulted;
+                }
+            });
+            let open = std::mem::replace(&mut played.pool_quirk, closed);
+            played.tick(5);
+            played.ask(abandon()).unwrap();
+            played.tick(5);
+            played.pool_quirk = open;
+        } else {
+            played.ask(Mutation::DeleteSnapshot { name: snapshot_name(0), uid: None }).unwrap();
+        }
+        played.tick(40);
+        assert!(played.is_renewed(), "{:?}", played.notice(0));
+        assert_eq!(played.state.snapshot_named(&snapshot_name(0)).is_some(), keeps_snapshot);
+    }
+}
+
+#[test]
 fn the_only_copy_of_a_trash_entry_holds_a_replacement_up() {
     for (replicas, is_sole) in [(1, true), (2, false)] {
         let mut played = serving(2, replicas);

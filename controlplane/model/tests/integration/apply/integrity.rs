@@ -300,6 +300,25 @@ fn an_absent_holder_frees_its_slot_only_while_another_is_available() {
 }
 
 #[test]
+fn a_holder_that_no_repair_needs_frees_its_slot_first() {
+    let mut played = Played::of_level(FeatureLevel::SUPPORTED, 3);
+    played.blocks = &[512; 6];
+    played.create(0, replicated(3)).unwrap();
+    played.take(0, 0, 0);
+    played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
+    played.deviate(|n, seen| seen.integrity = Some(if n == 4 { clean() } else { bad(&[0]) }));
+    played.lose(1);
+    for n in 3..6 {
+        played.lose(n - 1);
+        played.pass(600);
+        played.add_node(n, "");
+        played.tick(40);
+    }
+    let snapshot = played.state.snapshot_named(&snapshot_name(0)).unwrap();
+    assert_eq!(nodes_of(snapshot.replication.as_ref().unwrap().members()), [0, 1, 2, 4, 5]);
+}
+
+#[test]
 fn progress_takes_few_commits() {
     let mut played = Played::of(1);
     played.create(0, replicated(1)).unwrap();
