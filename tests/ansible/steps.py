@@ -47,7 +47,11 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         return (yield)
     name = item.nodeid.removeprefix("tests/ansible/")
     print(f"\ntest {name} ...", flush=True)
-    result = yield
+    try:
+        result = yield
+    except KeyboardInterrupt:
+        _failed.add(item.nodeid)
+        raise
     verdict = "FAILED" if item.nodeid in _failed else "ok"
     print(f"\ntest {name} ... {verdict} ({_seconds[item.nodeid]:.1f} s)", flush=True)
     return result
@@ -60,4 +64,4 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 def pytest_unconfigure(config: pytest.Config) -> None:
     if config.getoption("step"):
-        print(f"{len(_seconds) - len(_failed)} passed, {len(_failed)} failed")
+        print(f"{len(_seconds.keys() - _failed)} passed, {len(_failed)} failed")
