@@ -30,6 +30,8 @@ const SEARCHES: &[&str] = &[
     "so_does_a_pool_that_allocates_by_chunk",
     "ageing::",
 ];
+/// Tests that `all` leaves out because they bound processor time, which says nothing under emulation.
+const TIMED: &[&str] = &["a_lease_is_renewed_in_time_while_the_links_of_1000"];
 /// Crates whose tests are mostly simulations in memory, which no page size can affect. They run only with the
 /// large pages.
 const SIMULATED: [&str; 5] = ["/agent\t", "/cache\t", "/lvol\t", "/mirror\t", "/replica\t"];
@@ -43,7 +45,7 @@ fn quick() {
 #[rstest]
 #[ignore = "boots a guest and needs tests that are built for Arm; cargo xtask arm runs it"]
 fn all(#[values(Pages::Small, Pages::Large)] pages: Pages) {
-    run(pages, "64", SEARCHES, Duration::from_secs(90 * 60));
+    run(pages, "64", &[SEARCHES, TIMED].concat(), Duration::from_secs(90 * 60));
 }
 
 /// Runs the programs of `BASALT_ARM_TESTS`: on each line the folder of a crate, a tab, and a program. `cases`

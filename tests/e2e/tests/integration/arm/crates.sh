@@ -20,6 +20,9 @@ while IFS=$'\t' read -r folder program; do
         # A child that one test starts would hold the flock locks of another, and some tests measure the
         # memory of their process.
         [[ ! $folder =~ /(reactor|device-uring|daemon|xdp|device-nvmf)$ ]] || export RUST_TEST_THREADS=1
+        # A thread without a subscriber can make tracing disable a log line that another test expects, and a
+        # test that spins takes the processor from the emulated cryptography of another.
+        [[ $folder != */nvmf-tcp ]] || export RUST_TEST_THREADS=1
         # shellcheck disable=SC2086 # Lists of options.
         cd "$folder" && "$program" $SKIPPED </dev/null
     ) || failed+=" ${name%-*}"
