@@ -122,23 +122,22 @@ pub(super) fn authority_and_member_replaced(pods: &Pods) -> Result<()> {
 
 /// Tries to uninstall under a running pod, then uninstalls without it.
 pub(super) fn uninstalled(pods: &Pods) -> Result<()> {
-    uninstall(pods, "uninstalled").map(drop)
+    uninstall(pods, &Claim::new("uninstalled")).map(drop)
 }
 
-/// Uninstalls and installs again: the cluster and its data are the same.
+/// Uninstalls and installs again: the cluster, its keys and its data are the same.
 pub(super) fn reinstalled(pods: &Pods) -> Result<()> {
     let id = status(pods)?["clusterId"].take();
-    let writer = uninstall(pods, "reinstalled")?;
+    let writer = uninstall(pods, &Claim { class: "encrypted", ..Claim::new("reinstalled") })?;
     pods.xtask(&["up", "--pods", "--detach", "--no-example"])?;
     writer.resume()?;
     ensure!(status(pods)?["clusterId"] == id, "another cluster was founded");
     Ok(())
 }
 
-fn uninstall<'a>(pods: &'a Pods, name: &str) -> Result<Writer<'a>> {
+fn uninstall<'a>(pods: &'a Pods, claim: &Claim) -> Result<Writer<'a>> {
     pods.kubectl(&["delete", "pod/example", "--namespace=default", "--ignore-not-found", "--wait=false"])?;
-    let claim = Claim::new(name);
-    let writer = Writer::start(pods, &claim, &["node-2"])?;
+    let writer = Writer::start(pods, claim, &["node-2"])?;
     let volume = claim.volume(pods)?["metadata"]["name"].as_str().context("no name")?.to_owned();
     wait_until("the operator has seen the attachment", || {
         let guard = pods.get("/api/v1/namespaces/basalt/configmaps", "basalt-uninstall-guard")?;
@@ -149,15 +148,20 @@ fn uninstall<'a>(pods: &'a Pods, name: &str) -> Result<Writer<'a>> {
     ensure!(format!("{refusal:#}").contains(&volume), "{refusal:#}");
     writer.verify()?;
     writer.stop()?;
+    // Wrapping keys outlive their volumes and the release (docs/operate/uninstall.md).
+    let secrets = "/api/v1/namespaces/basalt/secrets";
+    let mut keys = pods.list(secrets)?;
+    keys.retain(|secret| secret["metadata"]["labels"]["basalt.storage/wrapping-key"].is_string());
     wait_until("the release is uninstalled", || pods.helm(&["uninstall", "basalt"]))?;
-    for path in [PODS, "/api/v1/namespaces/basalt/secrets", &format!("{BASALT}/storageclusters")] {
+    for path in [PODS, secrets, &format!("{BASALT}/storageclusters")] {
         wait_until("the operator's objects are gone", || {
-            let left: Vec<_> =
-                pods.list(path)?.iter().map(|object| object["metadata"]["name"].to_string()).collect();
+            let left = pods.list(path)?.into_iter().filter(|object| !keys.contains(object));
+            let left: Vec<_> = left.map(|object| object["metadata"]["name"].to_string()).collect();
             ensure!(left.is_empty(), "{path}: {left:?}");
             Ok(())
         })?;
     }
+    ensure!(pods.list(secrets)? == keys, "a wrapping key went with the release");
     ensure!(
         claim.volume(pods)?["metadata"]["deletionTimestamp"].is_null(),
         "the Volume went with the release"
