@@ -21,9 +21,9 @@ use std::collections::BTreeMap;
 const ROUNDS_MAX: u32 = 64;
 /// Most ticks that are caught up after a pause; further ones are skipped.
 const TICKS_MAX: u32 = 3;
-/// Most events that the replay of the log at start publishes. It takes one turn, each event holds a whole
-/// object, and the allocator does not give the memory back.
-const REPLAY_EVENTS_MAX: usize = 512;
+/// Most events that a member publishes in one turn unless it leads. It may replay or receive a whole log in
+/// that turn, each event holds a whole object, and the allocator does not give the memory back.
+const CATCH_UP_EVENTS_MAX: usize = 512;
 
 /// One control-plane member. Call its inputs in any order, then [`Member::take_outputs`]: everything that
 /// came in since the last call is made durable with one disk sync before anything goes out.
@@ -60,8 +60,6 @@ pub struct Member<D: Disk> {
     pub(crate) announce_in: u64,
     /// Term in which this member leads and has applied all entries of earlier terms.
     ready_term: Option<u64>,
-    /// Last entry that was known to be committed at start.
-    replay_end: Revision,
     last_tick: Instant,
     last_status: Option<Status>,
 }
@@ -96,7 +94,6 @@ impl<D: Disk> Member<D> {
         Ok(Self {
             history: History::new(state.revision(), config.limits.history),
             run_id: random.next_u64(),
-            replay_end: Revision(group.status().committed),
             config,
             group,
             state,
@@ -251,11 +248,11 @@ impl<D: Disk> Member<D> {
         if planted!("watch-event-lost") && self.state.revision().0.is_multiple_of(7) {
             return;
         }
-        let gathered = &mut self.outputs.events;
-        gathered.extend(events);
-        if self.state.revision() <= self.replay_end && gathered.len() > REPLAY_EVENTS_MAX {
+        self.outputs.events.extend(events);
+        if self.outputs.events.len() > CATCH_UP_EVENTS_MAX && !self.ready_to_lead() {
+            let gathered = &mut self.outputs.events;
             // The gap has the revision of the newest lost event, so every watcher that misses one sees it.
-            let gap = gathered.len() - REPLAY_EVENTS_MAX / 2;
+            let gap = gathered.len() - CATCH_UP_EVENTS_MAX / 2;
             gathered[gap].kind = EventKind::Resync;
             gathered.drain(..gap);
         }

@@ -345,6 +345,6 @@ pub enum EventKind {
     },
     /// The cluster's identity, feature level or members changed.
     Cluster,
-    /// Events are missing (a snapshot was installed, or a long log replayed): every watcher must list again.
+    /// Events are missing (a snapshot was installed, or a long log caught up): every watcher must list again.
     Resync,
 }
