@@ -386,9 +386,9 @@ impl Review<'_> {
 
     /// Removes surplus replicas, and preserves each that may have the only good copy of a block.
     ///
-    /// A snapshot's holder stays for the scrubs to repair from, unless it is `in_the_way` of a new replica. A
-    /// volume's replica is out of sync, so it goes to the trash. So does each intact one while the volume has
-    /// bad blocks: a disk may yet give a block that was not copied.
+    /// A snapshot's holder stays for the scrubs to repair from, unless it is absent and `in_the_way` of a new
+    /// replica. A volume's replica is out of sync, so it goes to the trash. So does each intact one while the
+    /// volume has bad blocks: a disk may yet give a block that was not copied.
     pub(super) fn remove_or_evict(
         &mut self,
         in_the_way: impl Fn(&Replica) -> bool,
@@ -404,7 +404,8 @@ impl Review<'_> {
             && !planted!("mixed-damaged-source-deleted");
         for replica in replicas.iter().filter(|it| is_surplus(it) && state.may_remove(id, it.id)) {
             let is_needed = self.may_have_only_good_block(replica, &is_surplus);
-            if is_needed && !is_volume && replica.role.is_member() && !in_the_way(replica) {
+            let may_wait = self.is_available(replica) || !in_the_way(replica);
+            if is_needed && !is_volume && replica.role.is_member() && may_wait {
                 continue;
             }
             let is_useful = replica.is_intact() || (is_needed && replica.in_sync_until.is_some());

@@ -440,47 +440,57 @@ fn a_working_copy_of_a_snapshot_makes_way_only_for_enough_sound_others() {
     assert!(played.is_renewed(), "{:?}", played.notice(0));
 }
 
-#[test]
-fn the_only_good_block_of_a_snapshot_holds_a_replacement_up() {
-    let mut played = serving(2, 2);
+/// Returns a cluster that replaces a disk of node 0. Its copy of a snapshot has this health, and node 1's
+/// has a bad block.
+fn replacing_good_holder(replicas: u8, health: VolumeHealth) -> Played {
+    let mut played = serving(replicas.into(), replicas);
     played.take(0, 0, 0);
     played.change(VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() }).unwrap();
-    played.deviate(|n, seen| {
+    played.deviate(move |n, seen| {
         let is_volume = seen.size == Bytes(16 << 20);
-        seen.integrity = Some(if is_volume || n == 0 { clean() } else { bad(&[0]) });
+        seen.integrity = Some(if is_volume || n != 1 { clean() } else { bad(&[0]) });
+        if n == 0 && !is_volume {
+            seen.health = health.clone();
+        }
     });
+    (2..replicas).for_each(|n| played.lose(n));
     played.replace_one_of_two(PoolHealth::Online, sound());
     played.tick(40);
-    assert_eq!(played.replicas(), [1]);
     assert!(!played.is_renewed());
+    played
+}
+
+fn notice_of_snapshots(played: &Played) -> String {
     let snapshots: Vec<_> = played.state.snapshots().values().cloned().collect();
-    let notice = played.state.nodes()[&node(0)].disk_notices(&[], &snapshots).pop().unwrap();
-    assert!(notice.message.contains("only good copy of a block"), "{notice:?}");
+    played.state.nodes()[&node(0)].disk_notices(&[], &snapshots).pop().unwrap().message
+}
+
+#[test]
+fn the_only_good_block_of_a_snapshot_holds_a_replacement_up() {
+    let mut played = replacing_good_holder(2, VolumeHealth::Online);
+    assert_eq!(played.replicas(), [1]);
+    let notice = notice_of_snapshots(&played);
+    assert!(notice.contains("only good copy of a block"), "{notice}");
     played.deviate(|_, seen| seen.integrity = Some(clean()));
     played.tick(40);
     assert!(played.is_renewed(), "{:?}", played.notice(0));
 }
 
 #[test]
+fn a_replacement_names_the_awaited_repair_while_a_third_holder_is_away() {
+    let notice = notice_of_snapshots(&replacing_good_holder(3, VolumeHealth::Online));
+    assert!(notice.contains("only good copy of a block"), "{notice}");
+}
+
+#[test]
 fn a_person_can_give_up_the_only_good_block_on_a_dead_second_disk() {
     for keeps_snapshot in [false, true] {
-        let mut played = serving(2, 2);
-        played.take(0, 0, 0);
-        played.change(VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() }).unwrap();
-        played.deviate(|n, seen| {
-            let is_volume = seen.size == Bytes(16 << 20);
-            seen.integrity = Some(if is_volume || n == 0 { clean() } else { bad(&[0]) });
-            if n == 0 && !is_volume {
-                seen.health = VolumeHealth::Unavailable { reason: "DiskMissing".into(), message: "m".into() };
-            }
-        });
-        played.replace_one_of_two(PoolHealth::Online, sound());
-        played.tick(40);
+        let unreadable = VolumeHealth::Unavailable { reason: "DiskMissing".into(), message: "m".into() };
+        let mut played = replacing_good_holder(2, unreadable);
         let abandon = || Mutation::AbandonPool { node: node(0), pool: pool() };
         assert!(matches!(played.ask(abandon()), Err(Refusal::PoolOnline { .. })));
-        let snapshots: Vec<_> = played.state.snapshots().values().cloned().collect();
-        let notice = played.state.nodes()[&node(0)].disk_notices(&[], &snapshots).pop().unwrap();
-        assert!(notice.message.contains("delete the snapshot"), "{notice:?}");
+        let notice = notice_of_snapshots(&played);
+        assert!(notice.contains("delete the snapshot"), "{notice}");
         if keeps_snapshot {
             let closed = Box::new(|n: u8, _: &basalt_desired::DesiredPool, seen: &mut PoolObserved| {
                 if n == 0 {

@@ -51,6 +51,16 @@ impl Played {
         played
     }
 
+    /// Cluster with three holders of a snapshot whose volume is deleted, to which three nodes can be added.
+    fn with_lone_snapshot() -> Self {
+        let mut played = Self::of_level(FeatureLevel::SUPPORTED, 3);
+        played.blocks = &[512; 6];
+        played.create(0, replicated(3)).unwrap();
+        played.take(0, 0, 0);
+        played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
+        played
+    }
+
     /// Has each node report about its copy of the snapshot. Returns the nodes that hold it afterwards.
     fn find_in_snapshot(&mut self, reports: [IntegrityReport; 3]) -> Vec<u8> {
         self.deviate(move |n, seen| {
@@ -58,8 +68,11 @@ impl Played {
             seen.integrity = Some(if is_volume { clean() } else { reports[usize::from(n)].clone() });
         });
         self.pass(5);
-        let snapshot = self.state.snapshots().values().next().unwrap();
-        nodes_of(snapshot.replication.as_ref().unwrap().members())
+        nodes_of(self.snapshot_copies().members())
+    }
+
+    fn snapshot_copies(&self) -> &Replication {
+        self.state.snapshot_named(&snapshot_name(0)).unwrap().replication.as_ref().unwrap()
     }
 
     fn integrity(&self) -> Integrity {
@@ -246,6 +259,27 @@ fn a_replaced_holder_stays_until_its_block_is_fetched_or_bad_there_too() {
 }
 
 #[test]
+fn a_working_holder_makes_way_on_its_node_only_after_the_repair() {
+    let mut played = Played::checksummed();
+    played.find_in_snapshot([bad(&[0]), clean(), clean()]);
+    let (mut spec, second) = (node_spec(false), PoolName::new("q").unwrap());
+    let disks = vec![DiskPath::new("/e").unwrap()];
+    spec.pools.insert(second.clone(), PoolSpec { disks, ..spec.pools[&pool()].clone() });
+    played.ask(Mutation::PutNode { name: node(1), uid: None, spec }).unwrap();
+    played.drain(1, Drain::Pool(pool()), true);
+    for count in [1, 2] {
+        played.count(count).unwrap();
+        played.tick(40);
+    }
+    let pool_on_1 = |set: &Replication| set.on(&node(1)).unwrap().placement.pool.clone();
+    assert_eq!(pool_on_1(played.replication()), second);
+    assert_eq!(pool_on_1(played.snapshot_copies()), pool());
+    played.find_in_snapshot([clean(), clean(), clean()]);
+    played.tick(40);
+    assert_eq!(pool_on_1(played.snapshot_copies()), second);
+}
+
+#[test]
 fn an_abandoned_holder_goes_with_the_last_good_block() {
     let mut played = Played::with_poisoned_copy();
     played.ask(Mutation::AbandonNode { name: node(1) }).unwrap();
@@ -274,11 +308,7 @@ fn an_absent_replica_goes_to_the_trash_if_it_may_have_the_only_good_block() {
 
 #[test]
 fn an_absent_holder_frees_its_slot_only_while_another_is_available() {
-    let mut played = Played::of_level(FeatureLevel::SUPPORTED, 3);
-    played.blocks = &[512; 6];
-    played.create(0, replicated(3)).unwrap();
-    played.take(0, 0, 0);
-    played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
+    let mut played = Played::with_lone_snapshot();
     played.lose(1);
     for n in 3..6 {
         played.lose(n - 1);
@@ -289,10 +319,7 @@ fn an_absent_holder_frees_its_slot_only_while_another_is_available() {
         played.add_node(n, "");
         played.tick(40);
     }
-    let holders = |played: &Played| {
-        let snapshot = played.state.snapshot_named(&snapshot_name(0)).unwrap();
-        nodes_of(snapshot.replication.as_ref().unwrap().members())
-    };
+    let holders = |played: &Played| nodes_of(played.snapshot_copies().members());
     assert_eq!(holders(&played), [0, 1, 2, 3, 4, 5]);
     played.unheard.clear();
     played.tick(5);
@@ -301,11 +328,7 @@ fn an_absent_holder_frees_its_slot_only_while_another_is_available() {
 
 #[test]
 fn a_holder_that_no_repair_needs_frees_its_slot_first() {
-    let mut played = Played::of_level(FeatureLevel::SUPPORTED, 3);
-    played.blocks = &[512; 6];
-    played.create(0, replicated(3)).unwrap();
-    played.take(0, 0, 0);
-    played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
+    let mut played = Played::with_lone_snapshot();
     played.deviate(|n, seen| seen.integrity = Some(if n == 4 { clean() } else { bad(&[0]) }));
     played.lose(1);
     for n in 3..6 {
@@ -314,8 +337,7 @@ fn a_holder_that_no_repair_needs_frees_its_slot_first() {
         played.add_node(n, "");
         played.tick(40);
     }
-    let snapshot = played.state.snapshot_named(&snapshot_name(0)).unwrap();
-    assert_eq!(nodes_of(snapshot.replication.as_ref().unwrap().members()), [0, 1, 2, 4, 5]);
+    assert_eq!(nodes_of(played.snapshot_copies().members()), [0, 1, 2, 4, 5]);
 }
 
 #[test]

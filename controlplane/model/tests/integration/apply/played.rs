@@ -239,7 +239,10 @@ impl Played {
         seen.block_size = self.blocks.get(usize::from(n)).copied();
         let own = |order| Some(self.mib_of(order)? - self.shared.get(&order.name).unwrap_or(&0));
         seen.used = Bytes(desired.volumes.iter().filter_map(own).sum::<u64>() << 20);
+        let empty = PoolObserved { id: Some(PoolId::from_random(9)), used: Bytes(0), ..seen.clone() };
         desired.pools.iter().for_each(|wanted| (self.pool_quirk)(n, wanted, seen));
+        let others = self.state.nodes()[&node(n)].spec.pools.keys().filter(|name| **name != pool());
+        said.observed.as_mut().unwrap().pools.extend(others.map(|name| (name.clone(), empty.clone())));
         for order in &desired.trash {
             said.trash.insert(
                 order.volume,
