@@ -1,6 +1,7 @@
 //! Syncs and freezes before a snapshot: the user's choice, and the messages between the operator and the CSI
 //! node service. `docs/internals/quiescing.md` has the protocol.
 
+use std::hash::Hasher;
 use std::str::FromStr;
 
 use kube::ResourceExt;
@@ -26,8 +27,9 @@ pub const CONNECTED_PREFIX: &str = "connected.basalt.storage/";
 /// which may be too long for an annotation's key.
 #[must_use]
 pub fn client_id(node: &str) -> String {
-    let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    format!("nfs-{:016x}", node.bytes().fold(0xcbf2_9ce4_8422_2325, mix))
+    let mut hasher = fnv::FnvHasher::default();
+    hasher.write(node.as_bytes());
+    format!("nfs-{:016x}", hasher.finish())
 }
 
 /// Treatment of a mounted volume before its snapshot.

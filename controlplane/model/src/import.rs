@@ -137,7 +137,7 @@ impl State {
             Some(present) => (present.placement.clone(), Vec::new()),
             None => {
                 let base = self.check_import(&request)?;
-                let is_internal = uid.as_ref().is_some_and(|uid| uid.as_str() == Snapshot::INTERNAL_OWNER);
+                let is_internal = Snapshot::is_internal_owner(uid.as_ref());
                 let may_convert = is_internal && self.level >= FeatureLevel::RELEASE_0_3;
                 let placement =
                     self.place_import(reserved, &request, base, may_convert).map_err(Refusal::NoFit)?;

@@ -79,7 +79,11 @@ impl Snapshot {
 
     /// Returns true if it serves a backup or restore. It then has no object, and never enters the trash.
     pub fn is_internal(&self) -> bool {
-        self.uid.as_ref().is_some_and(|uid| uid.as_str() == Self::INTERNAL_OWNER)
+        Self::is_internal_owner(self.uid.as_ref())
+    }
+
+    pub(crate) fn is_internal_owner(uid: Option<&ObjectUid>) -> bool {
+        uid.is_some_and(|uid| uid.as_str() == Self::INTERNAL_OWNER)
     }
 
     /// Returns the pools that hold a replica.

@@ -362,8 +362,7 @@ impl Recovery<'_> {
         let named = named.or_else(|| facts?.volume.clone());
         let block_size = facts.and_then(|facts| facts.block_size);
         let is_unfinished = evidence.is_import() && !copies.existed;
-        let owner = facts.and_then(|facts| facts.uid.as_ref());
-        let is_internal = owner.is_some_and(|uid| uid.as_str() == Snapshot::INTERNAL_OWNER);
+        let is_internal = Snapshot::is_internal_owner(facts.and_then(|facts| facts.uid.as_ref()));
         // The base of an unfinished import is unknown, and a restored control plane may have used a name
         // again. The operator deletes what has another name than it gave.
         if is_internal && (is_unfinished || self.state.snapshot_named(&name).is_some()) {

@@ -11,7 +11,7 @@ use basalt_stream::{AnySocket, Wire};
 use basalt_tls::{Psk, TlsError, TlsWire};
 
 /// Start of the host NQN of a link between nodes (docs/reference/nvme.md, "Links between nodes").
-const LINK_HOST_PREFIX: &str = "nqn.2026-01.storage.basalt:mirror:";
+pub const LINK_HOST_PREFIX: &str = "nqn.2026-01.storage.basalt:mirror:";
 
 /// Wraps the socket of a target. TLS and clear text share a listener: an ICReq begins with 00h.
 pub(crate) fn accept<W: Wire>(socket: W, handle: &Handle, target: &Arc<Target>, waker: &Waker) -> TlsWire<W> {

@@ -1,6 +1,7 @@
 //! Names that both ends of a link use.
 
 use basalt_ids::{ReplicaId, VolumeId};
+use basalt_nvmf_tcp::LINK_HOST_PREFIX;
 use basalt_nvmf_transport::{HostId, Nqn};
 
 /// Namespace that holds a replica's data.
@@ -9,21 +10,20 @@ pub(crate) const NSID: u32 = 1;
 /// NQN of a replica's subsystem.
 #[must_use]
 pub fn replica_nqn(volume: VolumeId, replica: ReplicaId) -> Nqn {
-    nqn(&format!("replica:{volume}:{replica}"))
+    nqn(&format!("nqn.2026-01.storage.basalt:replica:{volume}:{replica}"))
 }
 
 /// Host NQN of all mirrors with a clear-text key. The host identifier tells which volume a mirror belongs to.
 #[must_use]
 pub fn host_nqn() -> Nqn {
-    nqn("mirror")
+    nqn("nqn.2026-01.storage.basalt:mirror")
 }
 
 /// Host NQN of a mirror whose identifier is derived from its key.
 pub(crate) fn keyed_host_nqn(id: HostId) -> Nqn {
-    nqn(&format!("mirror:{:032x}", u128::from_be_bytes(id.0)))
+    nqn(&format!("{LINK_HOST_PREFIX}{:032x}", u128::from_be_bytes(id.0)))
 }
 
 fn nqn(name: &str) -> Nqn {
-    Nqn::new(&format!("nqn.2026-01.storage.basalt:{name}"))
-        .unwrap_or_else(|error| unreachable!("identifiers make a valid name: {error}"))
+    Nqn::new(name).unwrap_or_else(|error| unreachable!("identifiers make a valid name: {error}"))
 }
