@@ -168,6 +168,8 @@ fn an_unreadable_backup_is_remembered_from_before_the_promotion() {
         rig.reaches("copy", "BackupDamaged");
         rig.list_failure.take_if(|_| is_repaired);
         (0..10).for_each(|_| rig.round());
+        let noted = &rig.objects["copy"]["metadata"]["annotations"]["basalt.storage/unreadable-backup"];
+        assert_eq!(noted == "true", !is_repaired);
         (rig.is_store_down, rig.crash_at) = (true, rig.actions + 1);
         rig.reaches("copy", "StoreUnavailable");
         rig.edit("copy")["restore"]["standby"] = json!(false);

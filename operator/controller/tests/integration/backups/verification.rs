@@ -94,6 +94,8 @@ fn the_extra_round_does_not_need_the_damaged_backup() {
     let mut rig = Rig::new();
     rig.damaged = Some(rig.back_up("bad"));
     rig.pass_days(7);
+    let noted = &rig.objects["t"]["metadata"]["annotations"]["basalt.storage/damaged-histories"];
+    assert_eq!(*noted, rig.damaged.unwrap().history.to_string());
     rig.damaged = Some(rig.back_up("heir"));
     rig.delete("bad");
     rig.pass_days(1);
