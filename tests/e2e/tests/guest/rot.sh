@@ -10,6 +10,8 @@ pass() {
 
 modprobe nvme-tcp
 connect --nr-io-queues=2
+# Random first writes would scatter the chunks, and compaction would move them after the host has found them.
+dd if=/dev/urandom of="$disk" bs=64k count=16 iflag=fullblock oflag=direct status=none || fail "dd"
 pass data "$OLD"
 pass data "$NEW"
 
