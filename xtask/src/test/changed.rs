@@ -18,13 +18,43 @@ const SHIPPED_PAGES: [&str; 2] = ["docs/reference/reasons.md", "docs/guide/stand
 /// Folders that are part of no build.
 const UNBUILT: [&str; 2] = ["docs/images", ".github"];
 
+/// Package of the end-to-end tests and their rigs.
+const END_TO_END: &str = "basalt-e2e";
+
+/// End-to-end tests in a folder of their own. No suite includes a file of another, but Arm's is a module of
+/// the integration tests and may use the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Suite {
+    Cluster,
+    Fabric,
+    Pods,
+    Arm,
+    Integration,
+}
+
+impl Suite {
+    fn of(file: &Path) -> Option<Self> {
+        let folders = [
+            ("cluster", Self::Cluster),
+            ("fabric", Self::Fabric),
+            ("pods", Self::Pods),
+            ("integration/arm", Self::Arm),
+            ("integration", Self::Integration),
+        ];
+        let file = file.strip_prefix("tests/e2e/tests").ok()?;
+        folders.into_iter().find_map(|(folder, suite)| file.starts_with(folder).then_some(suite))
+    }
+}
+
 /// Effect of the changed files.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Changes {
     /// Packages whose tests can have another result.
     packages: BTreeSet<String>,
-    /// True if the product's programs or what drives them have changed.
+    /// True if the product's programs, or what all suites share, have changed.
     end_to_end: bool,
+    /// Suites of which a file has changed, or a file that they read.
+    suites: BTreeSet<Suite>,
     /// True if the Ansible collection, a Python script or what checks them has changed.
     ansible: bool,
     /// True if any file has changed.
@@ -55,13 +85,13 @@ impl Changes {
 
     pub(super) fn of(changed: &[&Path], metadata: &Metadata, all_files: &[PathBuf]) -> Self {
         let owner = |file: &Path| metadata.members().find(|package| file.starts_with(package.folder()));
-        // Changed packages, and those of which only the tests can notice.
-        let (mut built, mut tested): (Vec<&Package>, Vec<&Package>) = (Vec::new(), Vec::new());
+        // Changed packages, and sources whose change only tests can notice.
+        let (mut built, mut tested): (Vec<&Package>, Vec<&Path>) = (Vec::new(), Vec::new());
         let is_ansible = |file: &&Path| ANSIBLE.iter().any(|place| file.starts_with(place));
         let paths = lines_with_paths(all_files);
         let readers = |part: String| {
             let naming = paths.iter().filter(|(_, line)| line.contains(&part));
-            naming.filter_map(|(source, _)| owner(source)).collect::<Vec<_>>()
+            naming.map(|(source, _)| *source).collect::<Vec<_>>()
         };
         for file in changed.iter().filter(|file| !is_ansible(file)) {
             let is_prose = file.extension().is_some_and(|extension| extension == "md")
@@ -71,7 +101,7 @@ impl Changes {
                 _ if is_unbuilt => tested.extend(readers(format!("/{}\"", file.display()))),
                 // Other crates include golden files and test modules.
                 Some(package) if file.starts_with(package.folder().join("tests")) => {
-                    tested.push(package);
+                    tested.push(file);
                     tested.extend(readers(from_crate(package, "tests/".as_ref())));
                 }
                 Some(package) if !package.folder().starts_with("xtask") => {
@@ -89,12 +119,15 @@ impl Changes {
         add_dependents(&mut built, metadata);
         let has_program =
             |package: &&Package| package.targets.iter().any(|target| RELEASED.contains(&&*target.name));
-        let packages: BTreeSet<String> =
-            built.iter().chain(&tested).map(|package| package.name.clone()).collect();
-        let end_to_end = built.iter().any(has_program) || packages.contains("basalt-e2e");
+        let suites: BTreeSet<Suite> = tested.iter().filter_map(|source| Suite::of(source)).collect();
+        let outside_suites = tested.iter().filter(|source| Suite::of(source).is_none());
+        let affected = built.iter().copied().chain(outside_suites.filter_map(|source| owner(source)));
+        let mut packages: BTreeSet<String> = affected.map(|package| package.name.clone()).collect();
+        let end_to_end = built.iter().any(has_program) || packages.contains(END_TO_END);
+        packages.extend((!suites.is_empty()).then(|| END_TO_END.to_owned()));
         let is_python = |file: &&Path| file.extension().is_some_and(|extension| extension == "py");
         let ansible = changed.iter().any(|it| is_ansible(it) || is_python(it)) || packages.contains("xtask");
-        Self { packages, end_to_end, ansible, any: !changed.is_empty() }
+        Self { packages, end_to_end, suites, ansible, any: !changed.is_empty() }
     }
 
     pub(super) fn affect(&self, inputs: Inputs) -> bool {
@@ -102,8 +135,15 @@ impl Changes {
             Inputs::None => false,
             Inputs::AnyFile => self.any,
             Inputs::AnyPackage => !self.packages.is_empty(),
-            Inputs::Package(name) => self.packages.contains(name),
+            Inputs::Crates => self.packages.iter().any(|name| name != END_TO_END),
+            Inputs::Packages(names) => names.iter().any(|name| self.packages.contains(*name)),
             Inputs::Programs => self.end_to_end,
+            Inputs::Suites(suites) => {
+                self.end_to_end || suites.iter().any(|suite| self.suites.contains(suite))
+            }
+            Inputs::Arm => {
+                self.affect(Inputs::Crates) || self.affect(Inputs::Suites(&[Suite::Arm, Suite::Integration]))
+            }
             Inputs::Ansible => self.ansible,
             Inputs::AnsibleOrPrograms => self.ansible || self.end_to_end,
         }
@@ -158,7 +198,7 @@ mod tests {
     fn a_change_affects_its_crate_and_all_that_is_built_on_it() {
         let (metadata, files) = (Metadata::load().unwrap(), workspace::files().unwrap());
         let of = |file: &str| Changes::of(&[Path::new(file)], &metadata, &files);
-        let (simulator, lvol) = (Inputs::Package("basalt-simulator"), Inputs::Package("basalt-lvol"));
+        let (simulator, lvol) = (Inputs::Packages(&["basalt-simulator"]), Inputs::Packages(&["basalt-lvol"]));
         let steps = |changes: Changes| {
             [Inputs::AnyFile, lvol, simulator, Inputs::Programs].map(|inputs| changes.affect(inputs))
         };
@@ -174,7 +214,7 @@ mod tests {
             ["basalt-agent", "basalt-cache", "basalt-files", "basalt-lvol", "basalt-replica", "basalt-zoned"]
         );
         assert_eq!(of("docs/guide/claims.md").filterset(), "none() | package(=basalt-csi)");
-        assert!(of("docs/guide/volumes.md").affect(Inputs::Programs));
+        assert!(of("docs/guide/volumes.md").affect(Inputs::Suites(&[Suite::Integration])));
         for file in ["docs/develop/arm.md", "docs/images/overview.png", ".github/workflows/weekly.yaml"] {
             assert_eq!(steps(of(file)), [true, false, false, false], "{file}");
         }
@@ -187,5 +227,45 @@ mod tests {
         assert_eq!(ansible("docs/develop/arm.md"), [false; 2]);
         assert!(of("docs/guide/standalone.md").affect(Inputs::AnsibleOrPrograms));
         assert_eq!(steps(Changes::of(&[], &metadata, &files)), [false; 4]);
+    }
+
+    #[test]
+    fn a_change_in_one_suite_affects_only_the_long_steps_that_run_it() {
+        let (metadata, files) = (Metadata::load().unwrap(), workspace::files().unwrap());
+        let steps = super::super::steps::all().unwrap();
+        let long_steps = |file: &str| {
+            let changes = Changes::of(&[Path::new(file)], &metadata, &files);
+            assert!(files.iter().any(|known| known == Path::new(file)), "{file}");
+            assert!(changes.affect(Inputs::Packages(&[END_TO_END])));
+            let long = steps.iter().filter(|step| step.tier == super::super::steps::Tier::Long);
+            long.filter(|step| changes.affect(step.inputs))
+                .map(|step| step.name)
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        assert_eq!(long_steps("tests/e2e/tests/cluster/main.rs"), "cluster");
+        assert_eq!(long_steps("tests/e2e/tests/fabric/rot.rs"), "replication io-uring");
+        assert_eq!(long_steps("tests/e2e/tests/pods/upgrade.rs"), "pods upgrade restore");
+        assert_eq!(long_steps("tests/e2e/tests/integration/arm/mod.rs"), "arm");
+        assert_eq!(
+            long_steps("tests/e2e/tests/integration/main.rs"),
+            "doors linux-host initiator up io-uring arm"
+        );
+        for shared in ["tests/e2e/tests/guest/volume.sh", "tests/e2e/src/lib.rs"] {
+            let steps = long_steps(shared);
+            assert!(steps.starts_with("pods cluster doors replication") && steps.ends_with("arm"), "{steps}");
+        }
+    }
+
+    #[test]
+    fn no_suite_names_a_file_of_another() {
+        let files = workspace::files().unwrap();
+        for (source, line) in
+            lines_with_paths(&files).iter().filter(|(source, _)| Suite::of(source).is_some())
+        {
+            for folder in ["cluster", "fabric", "pods", "integration"] {
+                assert!(!line.contains(&format!("../{folder}/")), "{}: {line}", source.display());
+            }
+        }
     }
 }

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 
 use anyhow::{Context, Result, ensure};
 
+use super::changed::Suite;
 use crate::metadata::Metadata;
 use crate::programs::{PROGRAMS_ENV, RELEASED, SHIPPED};
 use crate::{simulate, workspace};
@@ -13,6 +14,8 @@ pub(crate) const SCENARIO_PROGRAMS: [&str; 3] = ["whole_cluster", "fabric", "pod
 /// Arguments of cargo for all test programs of `basalt-e2e`.
 pub(super) const END_TO_END_TESTS: [&str; 4] =
     ["--test=end_to_end", "--test=whole_cluster", "--test=fabric", "--test=pods"];
+
+const POD_TESTS: Inputs = Inputs::Suites(&[Suite::Pods]);
 
 /// Tests of crates that drive real TCP connections.
 const TCP_TESTS: &str = "kind(test) & (package(basalt-reactor) | package(basalt-nvmf-tcp))";
@@ -99,10 +102,16 @@ pub(super) enum Inputs {
     None,
     AnyFile,
     AnyPackage,
-    /// A package or its dependencies.
-    Package(&'static str),
-    /// The product's programs, or the end-to-end tests.
+    /// Any package but that of the end-to-end tests.
+    Crates,
+    /// One of these packages, or its dependencies.
+    Packages(&'static [&'static str]),
+    /// The product's programs, or the rigs that drive them.
     Programs,
+    /// The same, or one of these suites.
+    Suites(&'static [Suite]),
+    /// Any of [`Self::Crates`], the rigs, or the tests that boot Arm guests.
+    Arm,
     /// The Ansible collection, its tests or the settings of its linters.
     Ansible,
     /// The same, or the product's programs.
@@ -220,8 +229,14 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
         } else {
             what
         };
+        let suites: &[Suite] = match name {
+            "pods" => &[Suite::Pods],
+            "cluster" => &[Suite::Cluster],
+            "replication" => &[Suite::Fabric],
+            _ => &[Suite::Integration],
+        };
         let step = Step { load, ..Step::new(name, what, vec![action]) };
-        step.needs(needs).affected_by(Inputs::Programs).with(&environment)
+        step.needs(needs).affected_by(Inputs::Suites(suites)).with(&environment)
     });
     Ok(steps.into())
 }
@@ -232,7 +247,8 @@ fn on_io_uring() -> Result<Step> {
     let actions = end_to_end(Tier::Quick)?.into_iter().filter(uses_tcp).flat_map(|step| step.actions);
     let step =
         Step::new("io-uring", "doors, replication, linux-host and initiator on io_uring", actions.collect());
-    Ok(step.needs(&["guests"]).affected_by(Inputs::Programs).with(&programs_environment()?).on_io_uring())
+    let step = step.needs(&["guests"]).affected_by(Inputs::Suites(&[Suite::Fabric, Suite::Integration]));
+    Ok(step.with(&programs_environment()?).on_io_uring())
 }
 
 /// Returns the steps that get programs for long end-to-end tests.
@@ -244,7 +260,7 @@ fn long_preparations() -> Result<[Step; 6]> {
         step.light().needs(&["guests"]).affected_by(Inputs::None)
     };
     Ok([
-        go.affected_by(Inputs::Package("basalt-kube")),
+        go.affected_by(Inputs::Packages(&["basalt-kube"])),
         get("vault", "Vault from conda-forge, once"),
         get("qemu", "QEMU with vfio-user from Debian 13's backports, once"),
         get("tlshd", "tlshd and nvme-cli from Debian 13, once"),
@@ -265,7 +281,7 @@ fn upgrade() -> Result<[Step; 2]> {
         "pods write while 0.2.0 is upgraded and rolled back, and 0.1.0 is upgraded by way of it",
         vec![Action::Scenarios("pods", Tier::Long)],
     );
-    let scenario = scenario.needs(&["guests", "fixture", "previous-release"]).affected_by(Inputs::Programs);
+    let scenario = scenario.needs(&["guests", "fixture", "previous-release"]).affected_by(POD_TESTS);
     let scenario = scenario.with(&programs_environment()?).with(&[("BASALT_PREVIOUS_RELEASE", "1".into())]);
     Ok([build.needs(&["programs"]).affected_by(Inputs::None), Step { load: Load::Alone, ..scenario }])
 }
@@ -274,7 +290,7 @@ fn upgrade() -> Result<[Step; 2]> {
 fn restore() -> Result<Step> {
     let what = "a cluster is wiped, and a pod in a new one finds its records in a backup";
     let step = Step::new("restore", what, vec![Action::Scenarios("pods", Tier::Long)]);
-    let step = step.needs(&["guests", "fixture"]).affected_by(Inputs::Programs);
+    let step = step.needs(&["guests", "fixture"]).affected_by(POD_TESTS);
     Ok(Step { load: Load::Alone, ..step.with(&programs_environment()?).with(&[("BASALT_WIPE", "1".into())]) })
 }
 
@@ -282,7 +298,7 @@ fn restore() -> Result<Step> {
 fn operator_crashes() -> Step {
     let tests = Action::Unit("package(basalt-controller) & test(/^crash::/)");
     let step = Step::new("unit", "a crash of the operator before and after each of its calls", vec![tests]);
-    let step = step.needs(&["tools"]).affected_by(Inputs::Package("basalt-controller"));
+    let step = step.needs(&["tools"]).affected_by(Inputs::Packages(&["basalt-controller"]));
     step.with(&[("BASALT_CRASH_EVERY_CALL", "1".into())])
 }
 
@@ -290,7 +306,7 @@ fn operator_crashes() -> Step {
 fn file_crashes() -> Step {
     let tests = Action::Unit("package(basalt-files) & test(/^crashes::/)");
     let step = Step::new("files", "a power failure at every event of the file system's device", vec![tests]);
-    let step = step.needs(&["tools"]).affected_by(Inputs::Package("basalt-files"));
+    let step = step.needs(&["tools"]).affected_by(Inputs::Packages(&["basalt-files"]));
     step.with(&[("BASALT_CRASH_EVERY_CALL", "1".into())])
 }
 
@@ -376,7 +392,7 @@ fn of_crates() -> Result<Vec<Step>> {
             "seeds of every scenario of the simulator",
             seeds.map(Action::Command).collect(),
         )
-        .affected_by(Inputs::Package("basalt-simulator")),
+        .affected_by(Inputs::Packages(&["basalt-simulator"])),
         Step::new(
             "unit",
             "tests of all crates, with crash states, corpora and a real apiserver",
@@ -417,39 +433,40 @@ fn optimised() -> Result<Vec<Step>> {
             "1,400 seeds, which must reach every mark, and 2,000 more of replication",
             seeds.into_iter().map(Action::Command).collect(),
         )
-        .affected_by(Inputs::Package("basalt-simulator")),
+        .affected_by(Inputs::Packages(&["basalt-simulator"])),
         Step::new(
             "crash",
             "500 workloads on pools, and 100,000 distinct states that power cuts leave",
             commands(&[&format!("{pools} every_crash_state_keeps_every_promise")]),
         )
         .with(&crash_effort.map(|(name, value)| (name, value.to_string().into())))
-        .affected_by(Inputs::Package("basalt-lvol")),
+        .affected_by(Inputs::Packages(&["basalt-lvol"])),
         Step::new(
             "zoned",
             "more crashes of a simulated zoned disk, and its write amplification",
             commands(&["cargo test --locked --profile=sim --package=basalt-zoned --test=zoned -- --ignored"]),
         )
-        .affected_by(Inputs::Package("basalt-zoned")),
+        .affected_by(Inputs::Packages(&["basalt-zoned"])),
         Step::new("counts", "disk steps of each kind of request, in all setups", commands(&[&counts]))
-            .affected_by(Inputs::Package("basalt-agent")),
+            .affected_by(Inputs::Packages(&["basalt-agent"])),
         Step::new(
             "xdp",
             "more seeds of user-space TCP on a faulty network",
             commands(&["cargo test --locked --profile=sim --package=basalt-xdp --test=xdp -- --ignored"]),
         )
-        .affected_by(Inputs::Package("basalt-xdp")),
+        .affected_by(Inputs::Packages(&["basalt-xdp"])),
         Step::new(
             "fuzz",
             "mutated inputs of everything that reads foreign bytes",
             commands(&["cargo run --locked --profile=sim --package=basalt-fuzz -- run"]),
         )
-        .affected_by(Inputs::Package("basalt-fuzz")),
+        .affected_by(Inputs::Packages(&["basalt-fuzz"])),
         Step::new(
             "planted",
             "every planted bug is found",
             commands(&[&format!("{simulator} planted"), &format!("{pools} every_planted_bug_is_found")]),
-        ),
+        )
+        .affected_by(Inputs::Packages(&["basalt-simulator", "basalt-lvol"])),
     ];
     let unplanted = Step::new(
         "unplanted",
@@ -478,19 +495,23 @@ fn other_builds() -> Result<Vec<Step>> {
             "shipped",
             "lints of the shipped packages without the feature `testing`, warnings are errors",
             commands(&[&format!("cargo clippy --locked {} -- --deny warnings", SHIPPED.join(" "))]),
-        ),
+        )
+        .affected_by(Inputs::Crates),
         Step::new(
             "loom",
             "models of the atomics that reactors share, in every order of their accesses",
             commands(&[&loom]),
         )
+        .affected_by(Inputs::Crates)
         .with(&environment),
-        Step::new("semver", "the public crates break no program of 0.2.0", commands(&["xtask check-semver"])),
+        Step::new("semver", "the public crates break no program of 0.2.0", commands(&["xtask check-semver"]))
+            .affected_by(Inputs::Crates),
         Step::new(
             "arm",
             "Arm under emulation: lints, the data plane's tests, Linux's host, a mixed cluster, images",
             commands(&["xtask arm lints serve cluster images instructions", "xtask arm tests"]),
-        ),
+        )
+        .affected_by(Inputs::Arm),
     ])
 }
 
