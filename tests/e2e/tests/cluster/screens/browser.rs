@@ -47,6 +47,7 @@ pub(crate) fn the_page_works_by_keyboard(cluster: &Cluster) {
     let background = "getComputedStyle(document.body).backgroundColor";
     let light = browser.evaluate(background);
     browser.press("t3");
+    browser.shows("h1", "Volumes");
     browser.shows("tbody", "data");
     assert_ne!(browser.evaluate(background), light, "the theme outlasts the page");
 
