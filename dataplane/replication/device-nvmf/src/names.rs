@@ -16,7 +16,7 @@ pub fn replica_nqn(volume: VolumeId, replica: ReplicaId) -> Nqn {
 /// Host NQN of all mirrors with a clear-text key. The host identifier tells which volume a mirror belongs to.
 #[must_use]
 pub fn host_nqn() -> Nqn {
-    nqn("nqn.2026-01.storage.basalt:mirror")
+    nqn(LINK_HOST_PREFIX.trim_end_matches(':'))
 }
 
 /// Host NQN of a mirror whose identifier is derived from its key.
@@ -26,4 +26,16 @@ pub(crate) fn keyed_host_nqn(id: HostId) -> Nqn {
 
 fn nqn(name: &str) -> Nqn {
     Nqn::new(name).unwrap_or_else(|error| unreachable!("identifiers make a valid name: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mirrors_have_the_names_that_other_versions_admit() {
+        assert_eq!(host_nqn().as_str(), "nqn.2026-01.storage.basalt:mirror");
+        let keyed = format!("nqn.2026-01.storage.basalt:mirror:{}", "0a".repeat(16));
+        assert_eq!(keyed_host_nqn(HostId([10; 16])).as_str(), keyed);
+    }
 }
