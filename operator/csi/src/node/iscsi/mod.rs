@@ -72,7 +72,12 @@ pub(super) fn detach(record: &Record) -> Result<()> {
     if let Some(map) = Map::find(record)? {
         warn("ending the wait for paths", map.stop_queueing());
     }
-    Session::all(record)?.iter().try_for_each(|session| session.log_out(record))?;
+    let sessions = Session::all(record)?;
+    // udev may be probing the map. A read that loses its path to a logout waits longer than `remove` does.
+    if sessions.iter().any(Session::serves) {
+        multipath::remove_if_closed(record)?;
+    }
+    sessions.iter().try_for_each(|session| session.log_out(record))?;
     multipath::remove(record)?;
     session::forget_all(record)
 }

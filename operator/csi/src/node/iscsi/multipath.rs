@@ -121,23 +121,30 @@ pub(super) fn check_queueing(record: &Record) -> Result<()> {
 
 /// Removes the volume's map, which has no path any more.
 pub(super) fn remove(record: &Record) -> Result<()> {
+    if let Some(map) = remove_if_closed(record)? {
+        return Err(Status::failed_precondition(format!(
+            "the old device {} of Volume {} cannot be removed: delete the pods that use it, and check that multipathd runs",
+            map.device().display(),
+            record.volume
+        )));
+    }
+    warn("forgetting a WWID", host::run("multipath", &["-w", &wwid(record)], &[]));
+    Ok(())
+}
+
+/// Removes the volume's map once udev has closed it. Returns the map if it stays.
+pub(super) fn remove_if_closed(record: &Record) -> Result<Option<Map>> {
     let began = Instant::now();
     while let Some(map) = Map::find(record)? {
         // This is the only command that does not accept `dm-N`. It may find nothing to do: multipathd removes
         // a closed map with its last path.
         let asked = multipathd(&["del", "map", &attribute(&map.folder(), "dm/name")]);
-        if asked.is_err() && began.elapsed() < RELEASE_TIME_MAX {
-            std::thread::sleep(RETRY_INTERVAL);
-        } else if Map::find(record)?.is_some() {
-            return Err(Status::failed_precondition(format!(
-                "the old device {} of Volume {} cannot be removed: delete the pods that use it, and check that multipathd runs",
-                map.device().display(),
-                record.volume
-            )));
+        if asked.is_ok() || began.elapsed() >= RELEASE_TIME_MAX {
+            break;
         }
+        std::thread::sleep(RETRY_INTERVAL);
     }
-    warn("forgetting a WWID", host::run("multipath", &["-w", &wwid(record)], &[]));
-    Ok(())
+    Map::find(record)
 }
 
 fn multipathd(command: &[&str]) -> Result<String> {

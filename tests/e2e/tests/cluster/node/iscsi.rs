@@ -30,6 +30,15 @@ const THE_RESERVATION_IS_KEPT: &str =
     "is_reserved() { sg_persist -n --read-reservation $1 | grep -q Key=0x7; }
     for path in /sys/block/dm-0/slaves/*; do await is_reserved /dev/${path##*/}; done
     sg_persist -n --out --clear --param-rk=7 /dev/${path##*/}";
+/// Holds the map open and reads it for a moment after the unmount, as a slow probe of udev does.
+const START_PROBE: &str = "(
+        exec 3</dev/dm-0
+        await not mountpoint *.staging
+        for _ in 1 2 3; do
+            pause 0.5 'a slow probe'
+            dd if=/dev/dm-0 of=/dev/null bs=4K count=1 iflag=direct || true
+        done
+    ) &>probe.log &";
 const NOTHING_IS_LEFT: &str =
     "not compgen -G '/sys/class/iscsi_session/*'; not compgen -G '/sys/block/dm-*'; not iscsiadm --mode=node";
 
@@ -50,6 +59,7 @@ pub(crate) fn a_claim_fails_over(cluster: &Cluster) {
         the_target_hangs(&claim);
         machine.sh(THE_RESERVATION_IS_KEPT);
         claim.sh("end_load $pod/load");
+        machine.sh(START_PROBE);
         claim.unmount();
         machine.sh(NOTHING_IS_LEFT);
 
