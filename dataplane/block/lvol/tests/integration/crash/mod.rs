@@ -49,6 +49,9 @@ const BY_CHUNK: (u64, u64) = (6, 11);
 /// Size of a read. It fits the cache of a core.
 const READ_BYTES: usize = 256 << 10;
 
+/// Seeds for each line of progress. `cargo xtask test` ends a command that stays silent as one that hangs.
+const SEEDS_PER_LINE: u64 = 25;
+
 /// Content of a state.
 struct Found {
     /// The stamp of each sector.
@@ -393,6 +396,9 @@ fn try_seeds(seeds: std::ops::Range<u64>, states: usize, bug: Option<&'static st
             let seed = next.fetch_add(1, Ordering::SeqCst);
             if seed >= seeds.end {
                 return Ok(count);
+            }
+            if (seed - seeds.start + 1).is_multiple_of(SEEDS_PER_LINE) {
+                println!("at seed {seed} of {seeds:?}");
             }
             let tried = std::panic::catch_unwind(|| try_seed(seed, states));
             let tried = tried.unwrap_or_else(|panic| {
