@@ -387,6 +387,7 @@ fn amount(variable: &str, default: u64) -> u64 {
 }
 
 /// Tries seeds on two threads. Returns the number of distinct states, or the first failure.
+#[expect(clippy::print_stdout, reason = "a long run shows its progress")]
 fn try_seeds(seeds: std::ops::Range<u64>, states: usize, bug: Option<&'static str>) -> Result<usize, String> {
     let next = AtomicU64::new(seeds.start);
     let worker = || {
