@@ -98,6 +98,19 @@ impl Snapshot {
         let copies: Vec<_> = self.incomplete_copies().map(words).collect();
         (!copies.is_empty()).then(|| format!("being copied to {}", copies.join(", ")))
     }
+
+    /// Returns true if a pool may have the only good copy of a block: the other holders are away, or have bad
+    /// blocks that are not bad everywhere.
+    pub fn awaits_repair_from(&self, pool: &Placement) -> bool {
+        let Some((set, found)) = self.replication.as_ref().zip(self.integrity.as_ref()) else { return false };
+        let lacks_blocks = |holder: &Replica| {
+            found.damage.iter().any(|it| it.node == *holder.node() && it.blocks > found.lost)
+        };
+        let others = || set.members().filter(|it| it.placement != *pool);
+        set.members().any(|holder| holder.placement == *pool && !holder.is_lost())
+            && others().any(lacks_blocks)
+            && others().all(|it| lacks_blocks(it) || !it.is_online())
+    }
 }
 
 impl Node {
@@ -123,6 +136,9 @@ impl Node {
 
     /// Returns the volumes and snapshots that its drains cannot move now, each as its name with the reason.
     pub fn drain_obstacles(&self, volumes: &[Volume], snapshots: &[Snapshot]) -> Vec<String> {
+        const AWAITED: &str = "this pool may have the only good copy of a block, and must be readable for the \
+            repair. If its disk is lost, delete the snapshot, or take the pool out of service and abandon it \
+            (docs/operate/disks.md)";
         let drained =
             |placement: &&Placement| placement.node == self.name && self.is_drained(&placement.pool);
         let blocker = |placement: &Placement, set: Option<&Replication>, state: &VolumeState| {
@@ -143,7 +159,7 @@ impl Node {
         let snapshots = snapshots.iter().filter_map(|snapshot| {
             let placement = snapshot.placements().find(drained)?;
             let why = blocker(placement, snapshot.replication.as_ref(), &snapshot.state);
-            let why = awaited_repair(snapshot, placement).or(why)?;
+            let why = snapshot.awaits_repair_from(placement).then(|| AWAITED.to_owned()).or(why)?;
             Some(format!("snapshot {}: {why}", snapshot.name))
         });
         volumes.chain(snapshots).collect()
@@ -161,28 +177,15 @@ impl Replication {
     /// Returns the reason why a replica cannot move or return to the in-sync set.
     pub fn obstacle(&self) -> Option<String> {
         // A shared zone or a pool that is filling up does not block a replica.
-        let blocks = |problem: &&Problem| ["NoPoolFits", "HostLacksPath"].contains(&problem.reason.as_str());
+        let blocks = |problem: &&Problem| {
+            ["NoPoolFits", "HostLacksPath", "AwaitingRepair"].contains(&problem.reason.as_str())
+        };
         let misplaced = self.misplaced.as_ref().filter(blocks).map(|problem| problem.message.clone());
         let mut others = self.replicas.iter().filter(|replica| !replica.role.is_member());
         misplaced.or_else(|| {
             others.find_map(|copy| Some(format!("the replica on node {}: {}", copy.node(), copy.trouble()?)))
         })
     }
-}
-
-/// Reason why a pool's holder stays: the others are away, or have bad blocks that are not bad everywhere.
-fn awaited_repair(snapshot: &Snapshot, pool: &Placement) -> Option<String> {
-    let (set, found) = (snapshot.replication.as_ref()?, snapshot.integrity.as_ref()?);
-    let own = set.members().find(|holder| holder.placement == *pool && !holder.is_lost())?;
-    let lacks_blocks =
-        |holder: &Replica| found.damage.iter().any(|it| it.node == *holder.node() && it.blocks > found.lost);
-    let others = || set.members().filter(|it| it.id != own.id);
-    let waits = others().any(lacks_blocks) && others().all(|it| lacks_blocks(it) || !it.is_online());
-    waits.then(|| {
-        "this pool may have the only good copy of a block, and must be readable for the repair. If its disk \
-         is lost, delete the snapshot, or take the pool out of service and abandon it (docs/operate/disks.md)"
-            .to_owned()
-    })
 }
 
 /// Reason why no replica can be read. A failover is transient, and does not count.

@@ -33,7 +33,7 @@ impl Records<'_> {
     }
 
     /// Names the volumes and snapshots that have an in-sync replica in the chosen pools, and none in service
-    /// elsewhere.
+    /// elsewhere. Also names the snapshots that wait for a repair from there.
     pub fn only_copies(&self, is_here: impl Fn(&Placement) -> bool) -> Vec<String> {
         let is_alone = |state: &VolumeState, at: &Placement, set: Option<&Replication>| match set {
             _ if matches!(state, VolumeState::Creating | VolumeState::Deleting) => false,
@@ -46,9 +46,15 @@ impl Records<'_> {
         let volumes =
             self.volumes.iter().filter(|it| is_alone(&it.state, &it.placement, it.replication.as_ref()));
         let snapshots = self.snapshots.iter().filter(|it| it.import.is_none());
-        let snapshots = snapshots.filter(|it| is_alone(&it.state, &it.placement, it.replication.as_ref()));
-        let volumes = volumes.map(|it| format!("volume {}", it.name));
-        volumes.chain(snapshots.map(|it| format!("snapshot {}", it.name))).collect()
+        let snapshots = snapshots.filter_map(|it| {
+            if is_alone(&it.state, &it.placement, it.replication.as_ref()) {
+                return Some(format!("snapshot {}", it.name));
+            }
+            let is_awaited =
+                !it.is_going() && it.placements().any(|at| is_here(at) && it.awaits_repair_from(at));
+            is_awaited.then(|| format!("some blocks of snapshot {}", it.name))
+        });
+        volumes.map(|it| format!("volume {}", it.name)).chain(snapshots).collect()
     }
 
     pub(crate) fn node(&self, name: &NodeName) -> Option<&Node> {

@@ -184,6 +184,11 @@ fn a_silent_node_is_one_entry_and_its_only_copies_change_the_advice() {
     world.snapshot.state = VolumeState::Online;
     let mut world = world.has(&["warning node n1: NodeNotConnected > backup b > volume db"]);
     assert_ne!(world.findings()[0].advice, manual::ONLY_COPY);
+    let damage = json!([{"snapshot": "s", "node": "n2", "blocks": 1, "offsets": [0], "lost_offsets": []}]);
+    let damage = serde_json::from_value(damage).unwrap();
+    world.snapshot.integrity = Some(basalt_model::Integrity { damage, ..Default::default() });
+    assert_eq!(world.findings()[0].advice, manual::ONLY_COPY);
+    world.snapshot.integrity = None;
     world.node.observed.problems.extend(problem("DaemonRefused", "m"));
     world.has(&["warning node n1: DaemonRefused > backup b > node n1 > volume db"]);
 }

@@ -330,7 +330,7 @@ impl Review<'_> {
 
     /// Returns advice if a live node cannot take a replica because the tombstone of its previous one is stuck
     /// on an abandoned pool.
-    fn blocked_node_advice(&self) -> Option<String> {
+    pub(super) fn blocked_node_advice(&self) -> Option<String> {
         self.state.dropped.iter().find_map(|(name, dropped)| {
             let pool = &dropped.get(&self.id)?.tombstone.pool;
             let is_blocked = self.state.is_live(name) && self.state.nodes.get(name)?.is_lost(pool);
@@ -379,21 +379,13 @@ impl Review<'_> {
         self.steps.push(Step::Add { placement });
     }
 
-    /// Removes the replicas that `is_surplus` selects, except those whose removal is not safe yet.
-    pub(super) fn remove(&mut self, is_surplus: impl Fn(&Replica) -> bool) {
-        self.remove_or_evict(|_| false, is_surplus);
-    }
-
-    /// Removes surplus replicas, and preserves each that may have the only good copy of a block.
+    /// Removes the replicas that `is_surplus` selects, except those whose removal is not safe yet. Each that
+    /// may have the only good copy of a block is preserved.
     ///
-    /// A snapshot's holder stays for the scrubs to repair from, unless it is absent and `in_the_way` of a new
-    /// replica. A volume's replica is out of sync, so it goes to the trash. So does each intact one while the
-    /// volume has bad blocks: a disk may yet give a block that was not copied.
-    pub(super) fn remove_or_evict(
-        &mut self,
-        in_the_way: impl Fn(&Replica) -> bool,
-        is_surplus: impl Fn(&Replica) -> bool,
-    ) {
+    /// A snapshot's holder stays for the scrubs to repair from. A volume's replica is out of sync, so it goes
+    /// to the trash. So does each intact one while the volume has bad blocks: a disk may yet give a block
+    /// that was not copied.
+    pub(super) fn remove(&mut self, is_surplus: impl Fn(&Replica) -> bool) {
         let (state, id, replicas) = (self.state, self.id, &self.replication.replicas);
         let is_volume = state.volumes.contains_key(&id);
         let is_bad =
@@ -404,8 +396,7 @@ impl Review<'_> {
             && !planted!("mixed-damaged-source-deleted");
         for replica in replicas.iter().filter(|it| is_surplus(it) && state.may_remove(id, it.id)) {
             let is_needed = self.may_have_only_good_block(replica, &is_surplus);
-            let may_wait = self.is_available(replica) || !in_the_way(replica);
-            if is_needed && !is_volume && replica.role.is_member() && may_wait {
+            if is_needed && !is_volume && replica.role.is_member() {
                 continue;
             }
             let is_useful = replica.is_intact() || (is_needed && replica.in_sync_until.is_some());
@@ -422,6 +413,7 @@ impl Review<'_> {
     ) -> bool {
         let staying = self.replication.members().filter(|it| !is_surplus(it) && self.is_available(it));
         !copy.is_lost()
+            && !planted!("rot-only-good-copy-deleted")
             && self.replication.members().filter_map(counted).any(|report| report.bad > 0)
             && !staying.filter_map(counted).any(|report| covers(report, copy))
     }

@@ -66,7 +66,8 @@ impl Review<'_> {
             (takes_node && holders > 0) || evicted == Some(copy.id)
         };
         let kept = self.kept_for_clones(|copy| !follows(copy) && !in_the_way(copy));
-        self.remove_copies(in_the_way, |copy| match follows(copy) {
+        let is_interim = |copy: &Replica| !follows(copy) && !retained.contains(&copy.id);
+        let awaited = self.remove_copies(is_interim, in_the_way, |copy| match follows(copy) {
             // The mirror reports who took the snapshot by the ids of the volume's replicas, so snapshot
             // replicas stay until the snapshot is committed.
             true => copy.is_lost() && snapshot.taken_at.is_some(),
@@ -83,10 +84,14 @@ impl Review<'_> {
         let Some(Placement { node, pool }) = lacking.first() else { return self.report_misplaced(None) };
         if let Some(placement) = lacking.iter().find(|placement| self.state.may_add(self.id, placement)) {
             self.add((*placement).clone(), snapshot.demand());
+        } else if awaited.is_some() {
+            self.report_misplaced(awaited);
         } else if self.may_search() {
             self.search_failed();
-            let message =
-                format!("pool {pool} of node {node} has a replica of the volume, and cannot take a copy now");
+            let remedy = self.blocked_node_advice().unwrap_or_default();
+            let message = format!(
+                "pool {pool} of node {node} has a replica of the volume, and cannot take a copy now{remedy}"
+            );
             self.report_misplaced(Some(Problem::new("NoPoolFits", message)));
         }
     }
@@ -115,10 +120,13 @@ impl Review<'_> {
         let needs_slot = retained.len() < goal.count;
         let evicted = self.copy_to_evict(|copy| is_other(copy) && !copy.is_online()).filter(|_| needs_slot);
         let in_the_way = |copy: &Replica| evicted == Some(copy.id);
-        self.remove_copies(in_the_way, |copy| {
+        let awaited = self.remove_copies(is_other, in_the_way, |copy| {
             is_other(copy) && (is_redundant || copy.is_lost() || !copy.role.is_member() || in_the_way(copy))
         });
-        self.place(&goal, &retained, None);
+        match awaited {
+            Some(_) => self.report_misplaced(awaited),
+            None => self.place(&goal, &retained, None),
+        }
     }
 
     /// Returns the replica that frees a slot of a full list: the newest that `may_go` selects, if possible
@@ -150,15 +158,33 @@ impl Review<'_> {
         kept
     }
 
-    /// Removes surplus replicas, and polls for as long as one has to stay.
+    /// Removes surplus replicas, and polls for as long as one has to stay. Returns a problem if a holder
+    /// stays for a repair although it is `in_the_way` of a new replica, which must then wait.
+    ///
+    /// A holder that stays only for the interim is no reason to let another go. It may be back from a long
+    /// absence, with bad blocks that it has not found yet.
     fn remove_copies(
         &mut self,
+        is_interim: impl Fn(&Replica) -> bool,
         in_the_way: impl Fn(&Replica) -> bool,
         is_surplus: impl Fn(&Replica) -> bool,
-    ) {
-        if self.replication.replicas.iter().any(&is_surplus) {
+    ) -> Option<Problem> {
+        let is_needed = |copy: &&Replica| {
+            copy.role.is_member()
+                && self.may_have_only_good_block(copy, |it| is_interim(it) || is_surplus(it))
+        };
+        let surplus = self.replication.replicas.iter().filter(|copy| is_surplus(copy));
+        let (needed, going): (Vec<_>, Vec<_>) = surplus.partition(is_needed);
+        if !(needed.is_empty() && going.is_empty()) {
             self.notes.timers.wake_in(RESTORE_POLL);
-            self.remove_or_evict(in_the_way, is_surplus);
+            self.remove(|copy| going.iter().any(|it| it.id == copy.id));
         }
+        let Placement { node, pool } = &needed.into_iter().find(|holder| in_the_way(holder))?.placement;
+        let message = format!(
+            "a new copy waits for the place of the one in pool {pool} of node {node}, which may have the only \
+             good copy of a block. Keep that pool readable for the repair. If it is lost, abandon it or delete \
+             the snapshot (docs/operate/corruption.md)"
+        );
+        Some(Problem::new("AwaitingRepair", message))
     }
 }

@@ -3,6 +3,7 @@
 //! Each episode has a new volume, and damages a few pages that the hosts' background load never touches. So
 //! it knows exactly what each read, disk and report must show. The checkers of replication apply too.
 
+mod absence;
 mod checks;
 mod episodes;
 mod mixed;

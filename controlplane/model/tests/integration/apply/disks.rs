@@ -100,7 +100,8 @@ impl Played {
 
     fn notice(&self, n: u8) -> Option<Problem> {
         let volumes: Vec<_> = self.state.volumes().values().cloned().collect();
-        self.state.nodes()[&node(n)].disk_notices(&volumes, &[]).pop()
+        let snapshots: Vec<_> = self.state.snapshots().values().cloned().collect();
+        self.state.nodes()[&node(n)].disk_notices(&volumes, &snapshots).pop()
     }
 
     fn reason(&self, n: u8) -> String {
@@ -460,16 +461,11 @@ fn replacing_good_holder(replicas: u8, health: VolumeHealth) -> Played {
     played
 }
 
-fn notice_of_snapshots(played: &Played) -> String {
-    let snapshots: Vec<_> = played.state.snapshots().values().cloned().collect();
-    played.state.nodes()[&node(0)].disk_notices(&[], &snapshots).pop().unwrap().message
-}
-
 #[test]
 fn the_only_good_block_of_a_snapshot_holds_a_replacement_up() {
     let mut played = replacing_good_holder(2, VolumeHealth::Online);
     assert_eq!(played.replicas(), [1]);
-    let notice = notice_of_snapshots(&played);
+    let notice = played.notice(0).unwrap().message;
     assert!(notice.contains("only good copy of a block"), "{notice}");
     played.deviate(|_, seen| seen.integrity = Some(clean()));
     played.tick(40);
@@ -478,7 +474,7 @@ fn the_only_good_block_of_a_snapshot_holds_a_replacement_up() {
 
 #[test]
 fn a_replacement_names_the_awaited_repair_while_a_third_holder_is_away() {
-    let notice = notice_of_snapshots(&replacing_good_holder(3, VolumeHealth::Online));
+    let notice = replacing_good_holder(3, VolumeHealth::Online).notice(0).unwrap().message;
     assert!(notice.contains("only good copy of a block"), "{notice}");
 }
 
@@ -489,7 +485,7 @@ fn a_person_can_give_up_the_only_good_block_on_a_dead_second_disk() {
         let mut played = replacing_good_holder(2, unreadable);
         let abandon = || Mutation::AbandonPool { node: node(0), pool: pool() };
         assert!(matches!(played.ask(abandon()), Err(Refusal::PoolOnline { .. })));
-        let notice = notice_of_snapshots(&played);
+        let notice = played.notice(0).unwrap().message;
         assert!(notice.contains("delete the snapshot"), "{notice}");
         if keeps_snapshot {
             let closed = Box::new(|n: u8, _: &basalt_desired::DesiredPool, seen: &mut PoolObserved| {

@@ -61,6 +61,17 @@ impl Played {
         played
     }
 
+    /// Loses nodes 1 to 4 and adds nodes 3 to 5, which fills the snapshot's list of holders.
+    fn replace_holders_in_turn(&mut self) {
+        self.lose(1);
+        for n in 3..6 {
+            self.lose(n - 1);
+            self.pass(600);
+            self.add_node(n, "");
+            self.tick(40);
+        }
+    }
+
     /// Has each node report about its copy of the snapshot. Returns the nodes that hold it afterwards.
     fn find_in_snapshot(&mut self, reports: [IntegrityReport; 3]) -> Vec<u8> {
         self.deviate(move |n, seen| {
@@ -73,6 +84,13 @@ impl Played {
 
     fn snapshot_copies(&self) -> &Replication {
         self.state.snapshot_named(&snapshot_name(0)).unwrap().replication.as_ref().unwrap()
+    }
+
+    fn assert_awaits_repair_from(&self, n: u8) {
+        let problem = self.snapshot_copies().misplaced.clone().unwrap();
+        assert_eq!(problem.reason, "AwaitingRepair");
+        assert!(problem.message.contains(&format!("pool {} of node {}", pool(), node(n))), "{problem:?}");
+        assert_eq!(self.snapshot_copies().obstacle(), Some(problem.message));
     }
 
     fn integrity(&self) -> Integrity {
@@ -259,7 +277,7 @@ fn a_replaced_holder_stays_until_its_block_is_fetched_or_bad_there_too() {
 }
 
 #[test]
-fn a_working_holder_makes_way_on_its_node_only_after_the_repair() {
+fn a_holder_makes_way_on_its_node_only_after_the_repair() {
     let mut played = Played::checksummed();
     played.find_in_snapshot([bad(&[0]), clean(), clean()]);
     let (mut spec, second) = (node_spec(false), PoolName::new("q").unwrap());
@@ -271,12 +289,20 @@ fn a_working_holder_makes_way_on_its_node_only_after_the_repair() {
         played.count(count).unwrap();
         played.tick(40);
     }
-    let pool_on_1 = |set: &Replication| set.on(&node(1)).unwrap().placement.pool.clone();
-    assert_eq!(pool_on_1(played.replication()), second);
-    assert_eq!(pool_on_1(played.snapshot_copies()), pool());
+    let pool_on_1 = |set: &Replication| set.on(&node(1)).map(|copy| copy.placement.pool.clone());
+    assert_eq!(pool_on_1(played.replication()), Some(second.clone()));
+    assert_eq!(pool_on_1(played.snapshot_copies()), Some(pool()));
+    // The daemon restarts meanwhile.
+    played.lose(1);
+    played.tick(5);
+    assert_eq!(pool_on_1(played.snapshot_copies()), Some(pool()));
+    played.revive(1);
+    played.tick(40);
+    played.assert_awaits_repair_from(1);
     played.find_in_snapshot([clean(), clean(), clean()]);
     played.tick(40);
-    assert_eq!(pool_on_1(played.snapshot_copies()), second);
+    assert_eq!(pool_on_1(played.snapshot_copies()), Some(second));
+    assert_eq!(played.snapshot_copies().misplaced, None);
 }
 
 #[test]
@@ -330,14 +356,30 @@ fn an_absent_holder_frees_its_slot_only_while_another_is_available() {
 fn a_holder_that_no_repair_needs_frees_its_slot_first() {
     let mut played = Played::with_lone_snapshot();
     played.deviate(|n, seen| seen.integrity = Some(if n == 4 { clean() } else { bad(&[0]) }));
-    played.lose(1);
-    for n in 3..6 {
-        played.lose(n - 1);
-        played.pass(600);
-        played.add_node(n, "");
-        played.tick(40);
-    }
+    played.replace_holders_in_turn();
     assert_eq!(nodes_of(played.snapshot_copies().members()), [0, 1, 2, 4, 5]);
+}
+
+#[test]
+fn a_new_copy_waits_for_a_slot_until_a_needed_holder_has_repaired_or_is_abandoned() {
+    for is_abandoned in [false, true] {
+        let mut played = Played::with_lone_snapshot();
+        played.deviate(|n, seen| seen.integrity = Some(if n == 0 || n == 5 { bad(&[0]) } else { clean() }));
+        played.replace_holders_in_turn();
+        assert_eq!(nodes_of(played.snapshot_copies().members()), [0, 1, 2, 3, 4, 5]);
+        played.assert_awaits_repair_from(4);
+        played.blocks = &[512; 7];
+        played.add_node(6, "");
+        if is_abandoned {
+            played.ask(Mutation::AbandonNode { name: node(4) }).unwrap();
+        } else {
+            played.revive(4);
+            played.deviate(|_, seen| seen.integrity = Some(clean()));
+        }
+        played.tick(40);
+        assert_eq!(played.snapshot_copies().online_members().count(), 3);
+        assert_eq!(played.snapshot_copies().misplaced, None);
+    }
 }
 
 #[test]

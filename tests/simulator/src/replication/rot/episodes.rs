@@ -1,5 +1,6 @@
 //! Episodes of rot. Each begins with good pages, and must end with good pages on all disks.
 
+use super::absence::absent_holders;
 use super::checks::WAIT_MAX;
 use super::pages::{Harm, PAGE_BYTES, Page};
 use crate::control::invariants::broken;
@@ -17,7 +18,7 @@ use basalt_replica_wire::ScrubRecord;
 use std::time::Duration;
 
 /// Time without a write after which a region must be closed (docs/internals/checksums.md).
-const WINDOW: Duration = Duration::from_secs(30);
+pub(super) const WINDOW: Duration = Duration::from_secs(30);
 
 type Run = fn(&mut World, &mut [Page]) -> Result<(), Violation>;
 
@@ -57,6 +58,7 @@ pub(super) const EPISODES: &[Episode] = &[
     Episode { setup: Setup::LeastMemory, ..episode("checksums that leave memory", &[1, 2], eviction) },
     episode("rot that has the right checksum", &[3], collision),
     Episode { setup: Setup::Thin, ..episode("rot in a hot region before a crash", &[2, 3], hot_region) },
+    episode("rot while the good holders of a snapshot are away", &[2, 3, 3], absent_holders),
 ];
 
 const fn episode(name: &'static str, replicas: &'static [u8], run: Run) -> Episode {
@@ -296,7 +298,7 @@ impl World {
         self.random.chance(1, 2).then(|| self.snapshot()).transpose()
     }
 
-    fn snapshot(&mut self) -> Result<VolumeId, Violation> {
+    pub(super) fn snapshot(&mut self) -> Result<VolumeId, Violation> {
         self.act(Action::Snapshot, 0);
         self.expect_rest()?;
         Ok(*self.state.snapshots().keys().next().expect("a whole cluster takes a snapshot"))
@@ -310,7 +312,7 @@ impl World {
     }
 
     /// Asks for the volume's first scrub.
-    fn order_scrub(&mut self) -> Result<(), Violation> {
+    pub(super) fn order_scrub(&mut self) -> Result<(), Violation> {
         self.order(Mutation::ScrubVolume { name: self.subject().name.clone() });
         self.await_policy(|policy| policy.scrub_request.is_some())
     }
