@@ -1,6 +1,7 @@
 //! Nodes and volumes as JSON documents. Field names and values follow the custom resources; sizes are in
 //! bytes.
 
+use basalt_crds::share;
 use basalt_model::{
     Claim, Cores, DiskHealth, IoLimits, Node, PathObserved, Placement, PoolObserved, Problem, ReclaimPolicy,
     ReplicaView, Snapshot, Volume, VolumeState,
@@ -66,6 +67,18 @@ pub(crate) fn volume(volume: &Volume) -> Value {
     document["scrubIntervalSeconds"] = json!(spec.scrub_interval_seconds());
     document["integrity"] = json!(volume.integrity.as_ref().map(basalt_plan::integrity_status));
     document
+}
+
+/// Share of a volume. Its server is null until one is placed.
+pub(crate) fn share(state: &share::State) -> Value {
+    let server = json!({ "node": state.node, "pod": state.pod });
+    let clients = state.clients.iter().map(|(node, it)| json!({ "node": node, "readOnly": it.read_only }));
+    json!({
+        "phase": state.phase,
+        "message": (!state.message.is_empty()).then_some(&state.message),
+        "server": (state.phase != share::Phase::Placing).then_some(server),
+        "clients": Vec::from_iter(clients),
+    })
 }
 
 /// I/O limits, with null for a rate that is not limited; null without any.

@@ -93,11 +93,8 @@ pub(crate) async fn run(
             let (name, claims) = resolve(name).await?;
             let volume = cluster::volume_or_show_object(client, settings, &name, format).await?;
             let Some(volume) = volume else { return Ok(()) };
-            show(client, &volume, &claims, format).await?;
-            if format == Format::Table && claims.of(&volume).is_some() {
-                show_share(settings, &name).await;
-            }
-            Ok(())
+            let share = if claims.of(&volume).is_some() { read_share(settings, &name).await } else { None };
+            show_with_share(client, &volume, &claims, share.as_ref(), format).await
         }
         VolumeCommand::Move { name: Some(name), to, takeover } => {
             let (name, claims) = resolve(name).await?;
@@ -158,9 +155,23 @@ async fn served(client: &Client, name: &str, timeout: RunningTime) -> anyhow::Re
 }
 
 async fn show(client: &Client, volume: &Volume, claims: &Claims, format: Format) -> anyhow::Result<()> {
+    show_with_share(client, volume, claims, None, format).await
+}
+
+async fn show_with_share(
+    client: &Client,
+    volume: &Volume,
+    claims: &Claims,
+    share: Option<&share::State>,
+    format: Format,
+) -> anyhow::Result<()> {
     let space = Space::read(client, [volume.id]).await?;
     if format == Format::Json {
-        return print_json(&space.add_to(claims.document(volume), volume.id));
+        let mut document = space.add_to(claims.document(volume), volume.id);
+        if let Some(state) = share {
+            document["share"] = document::share(state);
+        }
+        return print_json(&document);
     }
     if let Some(claim) = claims.of(volume) {
         print_line(&format!("claim {claim}"));
@@ -171,20 +182,21 @@ async fn show(client: &Client, volume: &Volume, claims: &Claims, format: Format)
         print_line("\nspace");
         branches(&rows).for_each(|line| print_line(&line));
     }
+    if let Some(state) = share {
+        print_line(&draw_share(state));
+    }
     Ok(())
 }
 
-/// Prints the share of a volume, if it has one. It lists by name, because users need no right to get Volumes.
-async fn show_share(settings: &Settings, name: &str) {
+/// Reads the share of a volume, if it has one. It lists by name, because users need no right to get Volumes.
+async fn read_share(settings: &Settings, name: &str) -> Option<share::State> {
     let read = async |kubernetes: &Kubernetes| {
         let api = Api::<basalt_crds::Volume>::all(kubernetes.client.clone());
         let parameters = ListParams::default().fields(&format!("metadata.name={name}"));
         let listed = kubernetes.ask("list volumes", api.list(&parameters)).await;
         listed.map(|list| list.items.first().and_then(share::State::of))
     };
-    if let Some(state) = Box::pin(settings.read_optional("shares", read)).await {
-        print_line(&draw_share(&state));
-    }
+    Box::pin(settings.read_optional("shares", read)).await
 }
 
 fn draw_share(state: &share::State) -> String {
@@ -407,7 +419,15 @@ mod tests {
         let json = r#"{"phase":"Serving","node":"a","pod":"nfs-1","clients":{"b":{"readOnly":true}}}"#;
         let mut state: share::State = serde_json::from_str(json).unwrap();
         assert_eq!(draw_share(&state), "\nshare: Serving\n├─ server  a  nfs-1\n└─ client  b  read-only");
+        let expected = serde_json::json!({
+            "phase": "Serving",
+            "message": null,
+            "server": { "node": "a", "pod": "nfs-1" },
+            "clients": [{ "node": "b", "readOnly": true }],
+        });
+        assert_eq!(document::share(&state), expected);
         state.phase = share::Phase::Placing;
+        assert!(document::share(&state)["server"].is_null());
         state.message.push_str("no room");
         assert_eq!(draw_share(&state), "\nshare: Placing\nno room\n└─ client  b  read-only");
     }
