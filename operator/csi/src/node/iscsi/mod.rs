@@ -64,7 +64,8 @@ pub(super) fn refresh_size(record: &Record) -> Result<()> {
     wait_for("all paths to have one size", || map.grow(&sessions))
 }
 
-/// Fails the requests that wait, logs out and removes the map. Fails while the map is open.
+/// Fails the requests that wait, removes the map and logs out. Without a path that serves, the logout comes
+/// first. Fails while the map is open.
 ///
 /// A later session would join that map and carry its old writes, so the connection counts as present until
 /// the map is gone.
