@@ -190,7 +190,7 @@ impl Review<'_> {
             _ => self.makes_way(copy, count),
         };
         let going = copies.replicas.iter().find(goes).map(|copy| copy.id);
-        self.remove(|copy| Some(copy.id) == going);
+        self.remove_copies(|copy| state.is_interim(snapshot, copy), |_| false, |copy| Some(copy.id) == going);
         !self.steps.is_empty()
     }
 }

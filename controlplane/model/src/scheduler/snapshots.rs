@@ -8,6 +8,7 @@ use crate::node::Problem;
 use crate::placement::{Placement, Selector};
 use crate::replication::{Replica, Replication};
 use crate::snapshot::Snapshot;
+use crate::state::State;
 use crate::volume::Volume;
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
@@ -15,6 +16,14 @@ use std::time::Duration;
 
 /// Polling interval while a restore, a clone or a repair blocks the removal of a replica.
 const RESTORE_POLL: Duration = Duration::from_secs(5);
+
+impl State {
+    /// Returns true if a snapshot follows its volume, and a copy is beside no replica of that or of a clone.
+    pub(super) fn is_interim(&self, snapshot: &Snapshot, copy: &Replica) -> bool {
+        self.replication(snapshot.source).is_some_and(|source| source.at(&copy.placement).is_none())
+            && !self.serves_clone(snapshot.id, copy)
+    }
+}
 
 impl Review<'_> {
     pub(super) fn snapshot(&mut self, snapshot: &Snapshot) {
@@ -66,7 +75,8 @@ impl Review<'_> {
             (takes_node && holders > 0) || evicted == Some(copy.id)
         };
         let kept = self.kept_for_clones(|copy| !follows(copy) && !in_the_way(copy));
-        let is_interim = |copy: &Replica| !follows(copy) && !retained.contains(&copy.id);
+        let state = self.state;
+        let is_interim = |copy: &Replica| state.is_interim(snapshot, copy) && !retained.contains(&copy.id);
         let awaited = self.remove_copies(is_interim, in_the_way, |copy| match follows(copy) {
             // The mirror reports who took the snapshot by the ids of the volume's replicas, so snapshot
             // replicas stay until the snapshot is committed.
@@ -163,7 +173,7 @@ impl Review<'_> {
     ///
     /// A holder that stays only for the interim is no reason to let another go. It may be back from a long
     /// absence, with bad blocks that it has not found yet.
-    fn remove_copies(
+    pub(super) fn remove_copies(
         &mut self,
         is_interim: impl Fn(&Replica) -> bool,
         in_the_way: impl Fn(&Replica) -> bool,

@@ -479,6 +479,30 @@ fn a_replacement_names_the_awaited_repair_while_a_third_holder_is_away() {
 }
 
 #[test]
+fn a_replacement_does_not_rely_on_a_holder_that_is_to_go() {
+    let mut played = serving(4, 3);
+    played.take(0, 0, 0);
+    played.change(VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() }).unwrap();
+    played.deviate(|n, seen| {
+        seen.integrity = Some(match n {
+            _ if seen.size == Bytes(16 << 20) => clean(),
+            0 => bad(&[4096]),
+            2 => clean(),
+            _ => bad(&[0, 4096]),
+        });
+    });
+    played.drain(2, Drain::Node, true);
+    played.tick(40);
+    assert_eq!(played.replicas(), [0, 1, 3]);
+    played.replace_one_of_two(PoolHealth::Online, sound());
+    played.tick(40);
+    assert_eq!((played.replicas(), played.is_renewed()), (vec![1, 3], false));
+    played.deviate(|_, seen| seen.integrity = Some(clean()));
+    played.tick(40);
+    assert!(played.is_renewed(), "{:?}", played.notice(0));
+}
+
+#[test]
 fn a_person_can_give_up_the_only_good_block_on_a_dead_second_disk() {
     for keeps_snapshot in [false, true] {
         let unreadable = VolumeHealth::Unavailable { reason: "DiskMissing".into(), message: "m".into() };

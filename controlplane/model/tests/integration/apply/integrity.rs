@@ -306,6 +306,23 @@ fn a_holder_makes_way_on_its_node_only_after_the_repair() {
 }
 
 #[test]
+fn a_good_holder_beside_a_clone_lets_another_go() {
+    let mut played = Played::of_level(FeatureLevel::SUPPORTED, 3);
+    played.create(0, replicated(1)).unwrap();
+    played.take(0, 0, 0);
+    let size = Bytes(16 << 20);
+    played.change(VolumeChange { size: Some(size), ..VolumeChange::default() }).unwrap();
+    let source = Some(snapshot_name(0));
+    played.create(1, VolumeSpec { thin: true, size, source, ..replicated(2) }).unwrap();
+    played.tick(40);
+    assert_eq!(played.find_in_snapshot([clean(), clean(), bad(&[0])]), [0, 1]);
+    played.drain(0, Drain::Node, true);
+    played.tick(40);
+    assert_eq!(played.replicas(), [2]);
+    assert_eq!(nodes_of(played.snapshot_copies().members()), [1, 2]);
+}
+
+#[test]
 fn an_abandoned_holder_goes_with_the_last_good_block() {
     let mut played = Played::with_poisoned_copy();
     played.ask(Mutation::AbandonNode { name: node(1) }).unwrap();
