@@ -225,9 +225,29 @@ fn resident_bytes() -> usize {
     pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * basalt_dma::page_bytes()
 }
 
+/// Bytes of this process's mappings that refuse huge pages: `nh` in proc_pid_smaps(5).
+fn bytes_without_huge_pages() -> usize {
+    let smaps = std::fs::read_to_string("/proc/self/smaps").unwrap();
+    let field = |name: &'static str| smaps.lines().filter_map(move |line| line.strip_prefix(name));
+    let refusing = field("Size:").zip(field("VmFlags:")).filter(|(_, flags)| flags.contains(" nh"));
+    refusing.map(|(size, _)| size.trim_end_matches("kB").trim().parse::<usize>().unwrap() << 10).sum()
+}
+
+#[test]
+fn buffers_of_connections_refuse_huge_pages() {
+    const CONNECTIONS: usize = 100;
+    let (mut host, before) = (Host::new(), bytes_without_huge_pages());
+    let _sockets = [(); CONNECTIONS].map(|()| host.connect());
+    let refusing = bytes_without_huge_pages().saturating_sub(before);
+    let has_huge_pages = std::fs::exists("/sys/kernel/mm/transparent_hugepage").unwrap();
+    assert_eq!(refusing >= CONNECTIONS * 2 * WINDOW, has_huge_pages, "{refusing} bytes refuse huge pages");
+}
+
 #[test]
 fn closed_connections_give_their_memory_back() {
     const BURST: u16 = 400;
+    // Otherwise khugepaged may fill up a part of the heap to a huge page, of 32 MiB where pages have 16 KiB.
+    rustix::thread::disable_transparent_huge_pages(true).unwrap();
     let (mut host, mut lasting, before) = (Host::new(), Vec::new(), resident_bytes());
     for _ in 0..3 {
         let burst: Vec<_> = (0..BURST).map(|_| host.connect()).collect();
