@@ -25,6 +25,8 @@ const KEYS: [&str; 3] = [
     "NVMeTLSkey-1:02:MzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzMzlzkXmw==:",
 ];
 const PLAINTEXT: &[u8; 16] = b"plain as day 123";
+/// Sizes of commands, in blocks of 512 bytes.
+const BLOCKS: [u32; 4] = [256, 1, 8, 33];
 
 fn keys(index: usize) -> TlsKeys {
     let (version, derivation) = (IdentityVersion::V1, Derivation::Standard);
@@ -60,12 +62,18 @@ fn await_end(world: &mut World, controller: Controller) {
     turn_until(world, move || controller.over().is_some());
 }
 
-/// Writes and reads `count` commands of sizes from one block to 128 KiB, each with data of its own.
+/// Writes and reads `count` commands of sizes from one block to 128 KiB.
 fn round_trip(world: &mut World, queue: IoQueue, count: u16) -> IoQueue {
-    let range = |n: u16| ReadWrite::new(u64::from(n) * 256, [256, 1, 8, 33][usize::from(n % 4)]);
+    round_trip_of(world, queue, count, &BLOCKS)
+}
+
+/// Writes and reads `count` commands that take their sizes from `blocks` in turn, each with data of its own.
+fn round_trip_of(world: &mut World, queue: IoQueue, count: u16, blocks: &[u32]) -> IoQueue {
+    let size = |n: u16| blocks[usize::from(n) % blocks.len()];
+    let range = |n: u16| ReadWrite::new(u64::from(n) * 256, size(n));
     let data = |n: u16| {
         let stamped = |at: u32| [&PLAINTEXT[..], &at.to_le_bytes(), &[n.to_le_bytes()[0]; 12]].concat();
-        (0..[256, 1, 8, 33][usize::from(n % 4)] * 16).flat_map(stamped).collect::<Vec<u8>>()
+        (0..size(n) * 16).flat_map(stamped).collect::<Vec<u8>>()
     };
     let writes = (0..count).map(|n| IoCommand::Write(range(n)).with(1, Data::Bytes(data(n)))).collect();
     let (queue, outcomes) = world.run(exchange(world.reactor.handle(), queue, writes));
@@ -130,12 +138,16 @@ fn every_key_version_and_derivation_carries_data_also_as_the_previous_key() {
 
 #[test]
 fn a_capture_holds_no_plaintext_however_the_network_cuts_the_stream() {
-    for (tls, chunk, count) in [(None, 4096, 4), (Some(keys(1)), 7, 2), (Some(keys(2)), 1500, 32)] {
+    // Each chunk costs system calls, so the smallest carry little. 33 blocks still exceed a record's 16 KiB
+    // (RFC 8446, 5.1).
+    let cases =
+        [(None, 4096, 4, &BLOCKS[..]), (Some(keys(1)), 7, 2, &[33, 1]), (Some(keys(2)), 1500, 32, &BLOCKS)];
+    for (tls, chunk, count, blocks) in cases {
         let mut world = world(tls.clone(), tls.clone());
         let (address, capture) = relay(world.options.address, chunk, usize::MAX);
         world.options.address = address;
         let (controller, mut queues) = world.connect();
-        drop((round_trip(&mut world, queues.remove(0), count), controller, world));
+        drop((round_trip_of(&mut world, queues.remove(0), count, blocks), controller, world));
         let streams = capture.join().unwrap();
         let shows = |stream: &&Vec<u8>| stream.windows(PLAINTEXT.len()).any(|bytes| bytes == PLAINTEXT);
         assert_eq!(streams.iter().filter(shows).count(), if tls.is_some() { 0 } else { 2 });
