@@ -1,5 +1,5 @@
 # The images of `cargo xtask images`, for a container engine. Each program is a target:
-#   docker build -f Containerfile --build-arg REVISION=$(git rev-parse HEAD) --target basaltd -t basalt.local/basaltd:0.3.0 .
+#   docker build -f Containerfile --build-arg REVISION=$(git rev-parse HEAD) --target basaltd -t basalt.local/basaltd:0.4.0 .
 ARG BUILDER=docker.io/library/rust:1.95-bookworm
 
 FROM ${BUILDER} AS build
@@ -9,7 +9,7 @@ RUN cargo xtask images --unpacked --out /images
 
 FROM scratch AS empty
 ARG REVISION=unknown
-LABEL org.opencontainers.image.version=0.3.0 org.opencontainers.image.revision=${REVISION}
+LABEL org.opencontainers.image.version=0.4.0 org.opencontainers.image.revision=${REVISION}
 ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 
 FROM empty AS basalt-operator

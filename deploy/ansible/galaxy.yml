@@ -1,7 +1,7 @@
 ---
 namespace: basalt
 name: storage
-version: 0.3.0
+version: 0.4.0
 description: Installs and operates Basalt, distributed block storage, on Kubernetes or on plain hosts.
 readme: README.md
 authors:

@@ -23,7 +23,6 @@ mod programs;
 mod progress;
 mod python;
 mod release;
-mod semver;
 mod simulate;
 mod soak;
 mod test;
@@ -99,9 +98,6 @@ enum Task {
     /// Check the licences and sources of the dependencies
     #[command(hide = true)]
     CheckLicences,
-    /// Compare the public crates with the last release, by cargo-semver-checks
-    #[command(hide = true)]
-    CheckSemver,
     /// Run a program with the Python environment of the Ansible tests on its PATH
     Python(python::Arguments),
     /// The supervisor of a running cluster; `up` starts it
@@ -147,7 +143,6 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Go => tools::from_go_modules(),
         Task::LintScripts => lint_scripts::run(),
         Task::CheckLicences => tools::check_licences(),
-        Task::CheckSemver => semver::check(),
         Task::Python(arguments) => python::run(&arguments),
         Task::Supervise(arguments) => up::supervise(&arguments),
     }

@@ -181,7 +181,7 @@ fn share_dependencies(source: &Path, edits: &[(&str, &str)]) -> Result<()> {
 }
 
 /// Replaces `folder` with the files of a commit.
-pub(crate) fn unpack(repository: &Path, commit: &str, folder: &Path) -> Result<()> {
+fn unpack(repository: &Path, commit: &str, folder: &Path) -> Result<()> {
     let git = |arguments: &[&str]| {
         workspace::command("git")?.current_dir(repository).args(arguments).output().context("cannot run git")
     };

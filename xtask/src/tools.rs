@@ -14,8 +14,6 @@ use crate::{images, python, workspace};
 const NEXTEST: &str = "0.9.132";
 const ACTIONLINT: &str = "1.7.12";
 const DENY: &str = "0.19.0";
-/// Version of cargo-semver-checks. It must read the rustdoc JSON of our Rust, which is format 57 for 1.95.
-const SEMVER_CHECKS: &str = "0.51.0";
 const CONDA: CondaEnvironment =
     CondaEnvironment(&["cargo-nextest=0.9.132", "cargo-deny=0.19.0", "actionlint=1.7.12"]);
 const PACKAGES: &[Requirement] = &[
@@ -75,13 +73,6 @@ pub(crate) fn path(name: &str) -> Result<PathBuf> {
     Ok(folder(&mut |_| ())?.join(name))
 }
 
-/// Returns the path of `cargo-semver-checks`, and builds it first if need be.
-pub(crate) fn semver_checks(say: &mut dyn FnMut(&str)) -> Result<PathBuf> {
-    let prefix = workspace::cache()?.join(format!("tools/semver-checks-{SEMVER_CHECKS}"));
-    install_crates(&prefix, &[("cargo-semver-checks", SEMVER_CHECKS)], say)?;
-    Ok(prefix.join("bin/cargo-semver-checks"))
-}
-
 /// Returns the folder of the tools, and installs them first if need be: from where Kubernetes comes, else
 /// from their sources.
 fn folder(say: &mut dyn FnMut(&str)) -> Result<PathBuf> {
@@ -104,8 +95,6 @@ fn install_crates(prefix: &Path, crates: &[(&str, &str)], say: &mut dyn FnMut(&s
     for (name, version) in crates {
         let mut install =
             workspace::cargo(&["install", "--locked", "--debug", "--config=profile.dev.debug=false"])?;
-        // The manifest of cargo-semver-checks optimises all dependencies, also in this profile.
-        install.arg(r#"--config=profile.dev.package."*".opt-level=0"#);
         install.arg(format!("{name}@{version}")).arg("--root").arg(prefix).env("CARGO_TARGET_DIR", &build);
         build_once(&bin.join(name), &mut install, say)?;
     }

@@ -1,4 +1,4 @@
-//! Frozen types of release 0.2.0 (docs/develop/public-types.md). The product uses those of [`super::v2`].
+//! Frozen types of release 0.2.0. The product uses those of [`super::v2`].
 
 use kube::{CustomResource, KubeSchema};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Frozen types of release 0.2.0 (docs/develop/public-types.md). The product uses those of [`crate::v2`].
+//! Frozen types of release 0.2.0. The product uses those of [`crate::v2`].
 
 use std::fmt;
 use std::num::NonZeroU64;

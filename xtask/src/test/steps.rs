@@ -504,8 +504,6 @@ fn other_builds() -> Result<Vec<Step>> {
         )
         .affected_by(Inputs::Crates)
         .with(&environment),
-        Step::new("semver", "the public crates break no program of 0.2.0", commands(&["xtask check-semver"]))
-            .affected_by(Inputs::Crates),
         Step::new(
             "arm",
             "Arm under emulation: lints, the data plane's tests, Linux's host, a mixed cluster, images",

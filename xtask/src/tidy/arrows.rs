@@ -450,10 +450,6 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "reactor",
         ],
     ),
-    (
-        "consumer",
-        &["bdev", "calls", "client", "crds", "desired", "files", "identity", "model", "reactor", "wire"],
-    ),
     ("certificates", &["identity", "input", "settings"]),
     ("kube", &["http", "launcher", "wait"]),
     ("xtask", &["kube", "launcher", "wait"]),

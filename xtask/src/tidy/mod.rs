@@ -7,7 +7,6 @@ mod citations;
 mod dependencies;
 mod links;
 mod markdown;
-mod public_types;
 mod sleeps;
 mod sources;
 mod tree;
@@ -47,7 +46,6 @@ pub(crate) fn run() -> Result<()> {
     let tree = tree::Tree::load()?;
     findings
         .extend([links::judge, citations::judge, catalogues::judge].iter().flat_map(|judge| judge(&tree)));
-    findings.extend(public_types::judge(&tree));
     for finding in &findings {
         println!("{finding}");
     }

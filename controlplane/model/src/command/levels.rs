@@ -84,6 +84,9 @@ levels! {
         DAMAGED_SOURCES: "a replica that was not copied whole goes to the trash",
         OWN_SETTINGS: "the trash honours the labels and the retention of a volume",
     }
+    level 21, protocol 18 {
+        RELEASE_0_4: "the guarantee that all members and daemons run 0.4.0 or later",
+    }
 }
 
 impl FeatureLevel {

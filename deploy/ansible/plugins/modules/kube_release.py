@@ -44,7 +44,7 @@ EXAMPLES = r"""
     cluster: {}
     chart: deploy/helm/basalt
     chart_values:
-      image: {repository: registry.example.com/basalt, tag: 0.3.0}
+      image: {repository: registry.example.com/basalt, tag: 0.4.0}
 """
 
 RETURN = ""

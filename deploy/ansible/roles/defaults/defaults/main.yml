@@ -2,7 +2,7 @@
 # meta/argument_specs.yml describes each variable.
 basalt_platform: kubernetes
 basalt_cluster_name: basalt
-basalt_version: 0.3.0
+basalt_version: 0.4.0
 basalt_node_name: "{{ inventory_hostname }}"
 basalt_address: >-
   {{ ansible_facts.default_ipv4.address | default(ansible_facts.default_ipv6.address) | default('') }}
