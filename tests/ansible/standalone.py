@@ -15,8 +15,8 @@ from waiting import eventually
 # Removed when the interpreter ends.
 FOLDER = tempfile.TemporaryDirectory(prefix="basalt-packages-")
 VERIFIER = "nqn.2026-01.storage.basalt:host:kubectl-basalt"
-PREVIOUS_VERSION = "0.2.0"
-PREVIOUS_LEVEL = 19
+PREVIOUS_VERSION = "0.3.0"
+PREVIOUS_LEVEL = 20
 
 
 @cache

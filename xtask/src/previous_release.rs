@@ -16,9 +16,9 @@ use crate::progress::Progress;
 use crate::{images, workspace};
 
 /// Version of the release before this one.
-pub(crate) const VERSION: &str = RELEASES[1].version;
+pub(crate) const VERSION: &str = RELEASES[RELEASES.len() - 1].version;
 /// Earlier releases, the oldest first.
-pub(crate) const RELEASES: [Release; 2] = [
+pub(crate) const RELEASES: [Release; 3] = [
     Release {
         version: "0.1.0",
         commit: "4ac46f45130f07c189a2af10c9864b994a6f7839",
@@ -36,6 +36,12 @@ pub(crate) const RELEASES: [Release; 2] = [
         commit: "b761c91c0ef381648c11b59b7bf891115baa6972",
         more_programs: &["basalt-certificates"],
         edits: &[(r#"resolver = "1""#, r#"resolver = "3""#)],
+    },
+    Release {
+        version: "0.3.0",
+        commit: "9dd820dfc09334b712d10b79ab32e44f18d0ed36",
+        more_programs: &["basalt-certificates"],
+        edits: &[],
     },
 ];
 /// Tools that an earlier node service runs, and this tree's image lacks.

@@ -278,7 +278,7 @@ fn upgrade() -> Result<[Step; 2]> {
     );
     let scenario = Step::new(
         "upgrade",
-        "pods write while 0.2.0 is upgraded and rolled back, and 0.1.0 is upgraded by way of it",
+        "pods write while 0.3.0 is upgraded and rolled back, and 0.1.0 is upgraded release by release",
         vec![Action::Scenarios("pods", Tier::Long)],
     );
     let scenario = scenario.needs(&["guests", "fixture", "previous-release"]).affected_by(POD_TESTS);

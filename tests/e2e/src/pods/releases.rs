@@ -16,7 +16,8 @@ pub const FIRST_UP_FLAGS: [&str; 2] = ["--previous-release=0.1.0", "--no-example
 
 /// Versions and feature levels of the commits that `cargo xtask previous-release` builds.
 const FIRST: (&str, u32) = ("0.1.0", 9);
-const PREVIOUS: (&str, u32) = ("0.2.0", 19);
+const SECOND: (&str, u32) = ("0.2.0", 19);
+const PREVIOUS: (&str, u32) = ("0.3.0", 20);
 const CURRENT: (&str, u32) = (VERSION, FeatureLevel::SUPPORTED.0);
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const UPGRADE: [&str; 4] = ["upgrade", "basalt", "deploy/helm/basalt", "--reset-then-reuse-values"];
@@ -58,16 +59,18 @@ pub fn round_trip(pods: &Pods) -> Result<[Pauses; 3]> {
     Ok([trial, back, last])
 }
 
-/// Upgrades the first release to the previous one, and that to this tree. No I/O may fail, and the first
-/// release's volumes must take checksums.
+/// Upgrades the first release through each later one to this tree. No I/O may fail, and the first release's
+/// volumes must take checksums.
 pub fn from_first(pods: &Pods) -> Result<()> {
-    let note = pods.state.dir.join(format!("pods/source-{}", PREVIOUS.0));
-    let source = std::fs::read_to_string(&note).with_context(|| format!("cannot read {}", note.display()))?;
-    let chart = format!("{source}/deploy/helm/basalt");
-    let upgrade = ["upgrade", "basalt", &chart, "--reset-then-reuse-values"];
-
     let workload = Workload::start(pods, FIRST)?;
-    workload.roll_out("upgrade to the previous release", &upgrade, PREVIOUS)?;
+    for release in [SECOND, PREVIOUS] {
+        let note = pods.state.dir.join(format!("pods/source-{}", release.0));
+        let source =
+            std::fs::read_to_string(&note).with_context(|| format!("cannot read {}", note.display()))?;
+        let chart = format!("{source}/deploy/helm/basalt");
+        let upgrade = ["upgrade", "basalt", &chart, "--reset-then-reuse-values"];
+        workload.roll_out("upgrade to the next release", &upgrade, release)?;
+    }
     workload.roll_out("upgrade to this tree", &UPGRADE, CURRENT)?;
     for (name, writer) in ["single", "mirrored"].into_iter().zip(&workload.writers) {
         add_checksums(pods, &Claim::new(name))?;

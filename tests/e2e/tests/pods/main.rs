@@ -105,7 +105,7 @@ const FROM_PREVIOUS_RELEASE: &[(&str, Scenario)] =
         releases::round_trip(pods).map(drop)
     })];
 const FROM_FIRST_RELEASE: &[(&str, Scenario)] =
-    &[("nightly_the_first_release_is_upgraded_by_way_of_the_previous", releases::from_first)];
+    &[("nightly_the_first_release_is_upgraded_through_each_later_one", releases::from_first)];
 
 /// Environment variable that chooses [`WIPED`] instead, which destroys its cluster.
 const WIPE_ENV: &str = "BASALT_WIPE";
