@@ -94,13 +94,13 @@ pub(crate) async fn run(
             let volume = cluster::volume_or_show_object(client, settings, &name, format).await?;
             let Some(volume) = volume else { return Ok(()) };
             let share = if claims.of(&volume).is_some() { read_share(settings, &name).await } else { None };
-            show_with_share(client, &volume, &claims, share.as_ref(), format).await
+            show(client, &volume, &claims, share.as_ref(), format).await
         }
         VolumeCommand::Move { name: Some(name), to, takeover } => {
             let (name, claims) = resolve(name).await?;
             client.change_once(&Mutation::MoveTarget { name: name.parse()?, to: to.clone() }).await?;
             let volume = served(client, &name, takeover.timeout).await?;
-            show(client, &volume, &claims, format).await?;
+            show(client, &volume, &claims, None, format).await?;
             let target = &volume.placement.node;
             ensure!(to.is_none_or(|to| to == *target), "the target has moved on to node {target}");
             Ok(())
@@ -108,13 +108,13 @@ pub(crate) async fn run(
         VolumeCommand::Scrub { name: Some(name), wait } => {
             let (name, claims) = resolve(name).await?;
             let volume = integrity::scrub(client, &name, wait).await?;
-            show(client, &volume, &claims, format).await?;
+            show(client, &volume, &claims, None, format).await?;
             if wait.is_asked() { integrity::check(&volume) } else { Ok(()) }
         }
         VolumeCommand::Recover { name: Some(name), from: Some(node), accept_loss: true, takeover } => {
             let (name, claims) = resolve(name).await?;
             client.change_once(&Mutation::AcceptLoss { name: name.parse()?, node }).await?;
-            show(client, &served(client, &name, takeover.timeout).await?, &claims, format).await
+            show(client, &served(client, &name, takeover.timeout).await?, &claims, None, format).await
         }
         VolumeCommand::Recover { name: Some(name), .. } => {
             let (name, claims) = resolve(name).await?;
@@ -124,7 +124,7 @@ pub(crate) async fn run(
                 volume.replication.is_some(),
                 "volume {name} has no other replica: bring its node back, or restore a backup"
             );
-            show(client, &volume, &claims, format).await?;
+            show(client, &volume, &claims, None, format).await?;
             bail!("nothing was changed. {}", advice(&volume))
         }
     }
@@ -154,11 +154,7 @@ async fn served(client: &Client, name: &str, timeout: RunningTime) -> anyhow::Re
     wait::until("a target serves", timeout, poll).await
 }
 
-async fn show(client: &Client, volume: &Volume, claims: &Claims, format: Format) -> anyhow::Result<()> {
-    show_with_share(client, volume, claims, None, format).await
-}
-
-async fn show_with_share(
+async fn show(
     client: &Client,
     volume: &Volume,
     claims: &Claims,
