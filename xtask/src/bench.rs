@@ -93,7 +93,28 @@ enum Subject {
     },
 }
 
+impl Subject {
+    /// Returns the subcommand of `basalt-bench`, if the user asks for its help.
+    fn asks_for_help(&self) -> Option<&'static [&'static str]> {
+        let (subcommand, arguments): (&[&str], _) = match self {
+            Self::Cluster | Self::Pods | Self::Upgrade => return None,
+            Self::Dataplane { arguments } => (&[], arguments),
+            Self::Pool { arguments } => (&["pool"], arguments),
+            Self::Cache { arguments } => (&["cache"], arguments),
+            Self::Files { arguments } => (&["files"], arguments),
+            Self::Volume { arguments, .. } => (&["volume"], arguments),
+            Self::Replication { arguments } => (&["replication"], arguments),
+        };
+        matches!(arguments.as_slice(), [word] if word == "--help" || word == "-h").then_some(subcommand)
+    }
+}
+
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
+    if let Some(subcommand) = arguments.subject.asks_for_help() {
+        // Help needs neither packages nor an optimised build.
+        let program = Programs::for_tests(&["basalt-bench"])?.path("basalt-bench");
+        return finish(Command::new(program).args(subcommand).arg("--help"));
+    }
     match &arguments.subject {
         Subject::Cluster => cluster(&[], None),
         Subject::Pods => cluster(&["pods"], None),
