@@ -379,12 +379,11 @@ impl Review<'_> {
         self.steps.push(Step::Add { placement });
     }
 
-    /// Removes the replicas that `is_surplus` selects, except those whose removal is not safe yet. Each that
-    /// may have the only good copy of a block is preserved.
+    /// Removes the replicas that `is_surplus` selects, except those whose removal is not safe yet. For a
+    /// snapshot, [`Self::remove_copies`] first decides which holders stay for a repair.
     ///
-    /// A snapshot's holder stays for the scrubs to repair from. A volume's replica is out of sync, so it goes
-    /// to the trash. So does each intact one while the volume has bad blocks: a disk may yet give a block
-    /// that was not copied.
+    /// A volume's replica that may have the only good copy of a block goes to the trash. So does each intact
+    /// one while the volume has bad blocks: a disk may yet give a block that was not copied.
     pub(super) fn remove(&mut self, is_surplus: impl Fn(&Replica) -> bool) {
         let (state, id, replicas) = (self.state, self.id, &self.replication.replicas);
         let is_volume = state.volumes.contains_key(&id);
@@ -396,9 +395,6 @@ impl Review<'_> {
             && !planted!("mixed-damaged-source-deleted");
         for replica in replicas.iter().filter(|it| is_surplus(it) && state.may_remove(id, it.id)) {
             let is_needed = self.may_have_only_good_block(replica, &is_surplus);
-            if is_needed && !is_volume && replica.role.is_member() {
-                continue;
-            }
             let is_useful = replica.is_intact() || (is_needed && replica.in_sync_until.is_some());
             let trash_id = (saves && is_useful).then(|| new_id(self.random));
             self.steps.push(Step::Remove { replica: replica.id, trash_id });
