@@ -21,6 +21,7 @@ impl Default for VolumeSpec {
             encrypted: false,
             read_only: false,
             cache: None,
+            write_cache: None,
             checksums: None,
             scrub_interval: None,
             limits: None,

@@ -149,6 +149,12 @@ pub struct VolumeSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<bool>,
 
+    /// Durability of writes. `WriteThrough` (default): a write is durable when it completes. `Unsafe`: it is
+    /// durable only after a flush, and hosts are not told if a power failure of a storage node loses it.
+    /// `Unsafe` needs feature level 21. Can be changed at any time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write_cache: Option<WriteCache>,
+
     /// A checksum for each 4 KiB of data, checked at every read. Absent: true for a new volume from feature
     /// level 16 on, and unchanged for an existing one. Can be turned on while hosts use the volume, and never
     /// off. With `source` the default follows the snapshot, and a thin volume always inherits its checksums.
@@ -413,6 +419,15 @@ pub struct Topology {
         "spec.topology.poolLabels must have values of letters, digits, dashes, dots and underscores that begin and end with a letter \
         or digit, for example nvme"))]
     pub pool_labels: BTreeMap<String, String>,
+}
+
+/// Durability of a write that has completed.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteCache {
+    /// Each write is durable when it completes.
+    WriteThrough,
+    /// A write is durable only after a flush, or with Force Unit Access.
+    Unsafe,
 }
 
 /// Handling of the data when the object is deleted.

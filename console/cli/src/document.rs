@@ -64,6 +64,7 @@ pub(crate) fn volume(volume: &Volume) -> Value {
     // More fields above would exceed the macro's recursion limit.
     document["limits"] = limits(&spec.limits);
     document["checksums"] = json!(spec.has_checksums());
+    document["writeCache"] = json!(if spec.unsafe_write_cache { "Unsafe" } else { "WriteThrough" });
     document["scrubIntervalSeconds"] = json!(spec.scrub_interval_seconds());
     document["integrity"] = json!(volume.integrity.as_ref().map(basalt_plan::integrity_status));
     document

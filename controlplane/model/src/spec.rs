@@ -61,6 +61,9 @@ pub struct VolumeSpec {
     /// Protocol of its sockets for virtual machines.
     #[serde(default, skip_serializing_if = "SocketProtocol::is_default")]
     pub socket_protocol: SocketProtocol,
+    /// `writeCache: Unsafe`: a write may complete before it is durable. Otherwise all hosts write through.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsafe_write_cache: bool,
 }
 
 /// One thick replica that no host may use. The size is 0, which is refused: the caller sets it.
@@ -75,6 +78,7 @@ impl Default for VolumeSpec {
             scrub_request: _,
             limits,
             socket_protocol,
+            unsafe_write_cache,
         } = VolumePolicy::default();
         Self {
             size: Bytes(0),
@@ -93,6 +97,7 @@ impl Default for VolumeSpec {
             scrub_interval,
             limits,
             socket_protocol,
+            unsafe_write_cache,
         }
     }
 }
@@ -128,6 +133,7 @@ impl VolumeSpec {
             scrub_interval: self.scrub_interval,
             limits: self.limits,
             socket_protocol: self.socket_protocol,
+            unsafe_write_cache: self.unsafe_write_cache,
             scrub_request: None,
         }
     }
@@ -144,6 +150,7 @@ impl VolumeSpec {
             scrub_request: _,
             limits,
             socket_protocol,
+            unsafe_write_cache,
         } = policy;
         Self {
             read_only,
@@ -153,6 +160,7 @@ impl VolumeSpec {
             scrub_interval,
             limits,
             socket_protocol,
+            unsafe_write_cache,
             ..self
         }
     }
@@ -173,6 +181,7 @@ impl VolumeSpec {
             scrub_interval,
             limits,
             socket_protocol,
+            unsafe_write_cache,
         } = change;
         let stated = |seconds| (seconds != VolumePolicy::SCRUB_INTERVAL_DEFAULT).then_some(seconds);
         Self {
@@ -186,6 +195,7 @@ impl VolumeSpec {
             scrub_interval: scrub_interval.map_or(self.scrub_interval, stated),
             limits: limits.unwrap_or(self.limits),
             socket_protocol: socket_protocol.unwrap_or(self.socket_protocol),
+            unsafe_write_cache: unsafe_write_cache.unwrap_or(self.unsafe_write_cache),
             allowed_hosts: allowed_hosts.unwrap_or(self.allowed_hosts),
             reclaim: reclaim.unwrap_or(self.reclaim),
             thin: self.thin,
@@ -213,6 +223,7 @@ impl VolumeSpec {
             scrub_interval: changed(&self.scrub_interval_seconds(), &wanted.scrub_interval_seconds()),
             limits: changed(&self.limits, &wanted.limits),
             socket_protocol: changed(&self.socket_protocol, &wanted.socket_protocol),
+            unsafe_write_cache: changed(&self.unsafe_write_cache, &wanted.unsafe_write_cache),
         }
     }
 
@@ -266,6 +277,9 @@ pub struct VolumeChange {
     /// Protocol of its sockets for virtual machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket_protocol: Option<SocketProtocol>,
+    /// `writeCache: Unsafe`: a write may complete before it is durable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unsafe_write_cache: Option<bool>,
 }
 
 impl VolumeChange {
@@ -294,12 +308,14 @@ impl VolumeChange {
             scrub_interval,
             limits,
             socket_protocol,
+            unsafe_write_cache,
         } = self;
         let fields = [
             Self { allowed_hosts, ..Self::default() },
             Self { read_only, ..Self::default() },
             Self { iscsi, ..Self::default() },
             Self { socket_protocol, ..Self::default() },
+            Self { unsafe_write_cache, ..Self::default() },
             Self { uncached, ..Self::default() },
             Self { limits, ..Self::default() },
             Self { reclaim, ..Self::default() },
@@ -330,6 +346,7 @@ pub(crate) fn feature_levels(policy: VolumePolicy) -> impl Iterator<Item = Featu
         scrub_request: _,
         limits,
         socket_protocol,
+        unsafe_write_cache,
     } = policy;
     [
         (read_only, FeatureLevel::READ_ONLY),
@@ -338,6 +355,7 @@ pub(crate) fn feature_levels(policy: VolumePolicy) -> impl Iterator<Item = Featu
         (checksums || scrub_interval.is_some(), FeatureLevel::CHECKSUMS),
         (!limits.is_default(), FeatureLevel::LIMITS),
         (!socket_protocol.is_default(), FeatureLevel::CONTROLLERS),
+        (unsafe_write_cache, FeatureLevel::RELEASE_0_4),
     ]
     .into_iter()
     .filter_map(|(is_used, level)| is_used.then_some(level))
@@ -357,6 +375,7 @@ pub(crate) mod tests {
             scrub_interval: Some(0),
             limits: IoLimits::new([1000, 2000, 3000, 4 << 30, 5 << 30, 6 << 30], 7),
             socket_protocol: SocketProtocol::VfioUser,
+            unsafe_write_cache: true,
             scrub_request: None,
         }
     }

@@ -47,6 +47,7 @@ impl PolicyFields {
             scrub_interval,
             limits,
             socket_protocol,
+            unsafe_write_cache,
             allowed_hosts: _,
             reclaim: _,
             size: _,
@@ -62,6 +63,7 @@ impl PolicyFields {
             scrub_request: None,
             limits: limits.map(encode_limits),
             socket_protocol: socket_protocol.map(encode_protocol),
+            unsafe_write_cache,
         };
         let (read_only, iscsi) = (policy.read_only.take(), policy.iscsi.take());
         Self { policy: (policy != api::VolumePolicy::default()).then_some(policy), read_only, iscsi }
@@ -78,6 +80,7 @@ impl PolicyFields {
             scrub_request: _,
             limits,
             socket_protocol,
+            unsafe_write_cache,
         } = self.policy.unwrap_or_default();
         Ok(VolumeChange {
             read_only: read_only.or(self.read_only),
@@ -87,6 +90,7 @@ impl PolicyFields {
             scrub_interval: scrub_interval_seconds,
             limits: limits.map(decode_limits),
             socket_protocol: socket_protocol.map(decode_protocol).transpose()?,
+            unsafe_write_cache,
             ..VolumeChange::default()
         })
     }
@@ -143,6 +147,7 @@ pub(crate) mod tests {
             scrub_request: Some(9),
             limits: IoLimits::new([1, 2, 3, 4, 5, 6], 7),
             socket_protocol: SocketProtocol::VhostScsi,
+            unsafe_write_cache: true,
         }
     }
 

@@ -36,6 +36,9 @@ pub struct VolumePolicy {
     /// Protocol of its sockets for virtual machines.
     #[serde(default, skip_serializing_if = "SocketProtocol::is_default")]
     pub socket_protocol: SocketProtocol,
+    /// `writeCache: Unsafe`: a write may complete before it is durable. Otherwise all hosts write through.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsafe_write_cache: bool,
 }
 
 impl VolumePolicy {

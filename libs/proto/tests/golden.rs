@@ -334,6 +334,7 @@ fn caches() {
     });
     golden(&api::PoolStatus { cache, ..Default::default() }, "6a1008041002180320042805300038074200");
     golden(&api::VolumePolicy { uncached: Some(true), ..Default::default() }, "1801");
+    golden(&api::VolumePolicy { unsafe_write_cache: Some(true), ..Default::default() }, "4801");
 }
 
 #[test]

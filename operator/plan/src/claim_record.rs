@@ -216,6 +216,7 @@ impl VolumeSettings {
             ("replication", json!((!policy.is_default()).then_some(replication))),
             ("readOnly", json!(spec.read_only)),
             ("cache", json!(spec.uncached.then_some(false))),
+            ("writeCache", json!(spec.unsafe_write_cache.then_some(crds::volume::WriteCache::Unsafe))),
             ("checksums", json!(spec.checksums)),
             ("scrubInterval", json!(scrub_interval)),
             ("limits", json!(crds::limits::Limits::of(spec.limits.rates(), spec.limits.burst_seconds))),

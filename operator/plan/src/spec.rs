@@ -199,6 +199,7 @@ fn volume_policy(spec: &VolumeSpec) -> Result<model::VolumePolicy, InvalidSpec> 
         scrub_request: None,
         limits: spec.limits.as_ref().map(io_limits).transpose()?.unwrap_or_default(),
         socket_protocol: crate::sockets::protocol(spec.transport),
+        unsafe_write_cache: spec.write_cache == Some(basalt_crds::volume::WriteCache::Unsafe),
     })
 }
 

@@ -16,10 +16,10 @@ pub(crate) fn program(name: &str) -> Result<PathBuf> {
 }
 
 /// Command for `basaltd serve` on the targets' core, with a RAM device of [`REGION`] bytes in blocks of 512.
-/// The caller adds the frontend.
+/// The caller adds the frontend. SPDK's targets do not write through, so this one does not either.
 pub(crate) fn serve(polling: &str) -> Result<Command> {
     let mut command = Command::new(program("basaltd")?);
-    command.args(["serve", "--polling", polling, &format!("--cores={TARGET_CORE}")]);
+    command.args(["serve", "--polling", polling, "--write-cache=Unsafe", &format!("--cores={TARGET_CORE}")]);
     command.arg(format!("--device=ram,size={REGION},block=512"));
     Ok(command)
 }

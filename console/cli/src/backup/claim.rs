@@ -16,7 +16,8 @@ use crate::output::print_warning;
 /// Parameters of a class that reach the node through the PersistentVolume.
 const OF_NODE: [&str; 3] = ["attach", "authentication", "transport"];
 /// Parameters of a class that are fields of the Volume under the same name.
-const OF_VOLUME: [&str; 6] = ["cache", "checksums", "replicas", "scrubInterval", "thin", "trashRetention"];
+const OF_VOLUME: [&str; 7] =
+    ["cache", "checksums", "replicas", "scrubInterval", "thin", "trashRetention", "writeCache"];
 const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 
 // Flags of the commands that can create a claim.

@@ -161,6 +161,9 @@ pub(crate) struct VolumeFlags {
     /// Time between scrubs, for example 30d, or never; a new volume has 7d
     #[arg(long, value_name = "TIME")]
     scrub_interval: Option<String>,
+    /// Durability of writes; with Unsafe, a power failure of a storage node loses those that were not flushed
+    #[arg(long, value_parser = ["WriteThrough", "Unsafe"])]
+    write_cache: Option<String>,
     /// Way to reach it besides NVMe over Fabrics
     #[arg(long, value_parser = ["tcp", "rdma", "iscsi", "vhost", "vhost-scsi", "vfio-user"])]
     transport: Option<String>,
@@ -313,6 +316,7 @@ impl VolumeFlags {
             "transport": transport,
             "checksums": self.checksums,
             "scrubInterval": self.scrub_interval,
+            "writeCache": self.write_cache,
         }));
         let edit = Box::new(move |spec: &mut Value| {
             let mut hosts = list(&spec["allowedHosts"]);

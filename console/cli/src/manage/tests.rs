@@ -215,6 +215,7 @@ fn flags_turn_checksums_on_but_not_off() {
     assert_eq!(change("--checksums=false", &plain).unwrap().action(), Action::Unchanged);
     assert_eq!(change("--checksums=true", &plain).unwrap().after["checksums"], true);
     assert_eq!(change("--scrub-interval=never", &checked).unwrap().after["scrubInterval"], "never");
+    assert_eq!(change("--write-cache=Unsafe", &checked).unwrap().after["writeCache"], "Unsafe");
     assert!(refusal(change("--checksums=false", &checked)).contains("spec.checksums"));
 }
 

@@ -207,6 +207,7 @@ pub(super) fn document(spec: &VolumeSpec, sockets: &BTreeSet<Attachment>) -> Val
         "encrypted": spec.encrypted.then_some(true),
         "readOnly": read_only,
         "cache": spec.uncached.then_some(false),
+        "writeCache": spec.unsafe_write_cache.then_some("Unsafe"),
         "checksums": spec.checksums,
         "limits": crds::limits::Limits::of(spec.limits.rates(), spec.limits.burst_seconds),
         "scrubInterval": spec.scrub_interval.map(|seconds| match seconds {

@@ -356,6 +356,7 @@ fn summary(state: &State, volume: &Volume) -> Markup {
         @if spec.allowed_hosts.any() { "any host" } @else { (counted(volume.named_hosts(), "named host")) }
         small {
             (counted(volume.attachments.attached.len(), "attached node")) @if spec.read_only { ", read-only" }
+            @if spec.unsafe_write_cache { ", unsafe write cache" }
         }
     };
     let kind = if spec.thin { "thin" } else { "thick" };

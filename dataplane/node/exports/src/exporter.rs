@@ -32,6 +32,8 @@ pub struct Export {
     pub identity: VolumeIdentity,
     /// Export by iSCSI, in addition to NVMe.
     pub iscsi: bool,
+    /// Force Unit Access for every write of every host.
+    pub write_through: bool,
     /// Hosts that may connect.
     pub allowed_hosts: AllowedHosts,
     /// Attached hosts and those of Secrets, which may connect too.

@@ -24,12 +24,11 @@ pub(crate) fn nvme(allowed: &AllowedHosts, attached: &AttachedHosts) -> Result<H
         rules.insert(name, HostRule::default());
     }
     for host in &attached.hosts {
-        let (name, write_through) =
-            (Nqn::new(&host.nqn)?, !basalt_clock::planted!("attachment-writes-cached"));
+        let name = Nqn::new(&host.nqn)?;
         if let Some(login) = attached.logins.get(&host.nqn) {
             require(&mut hosts, &name, login);
         }
-        rules.insert(name, HostRule { id: Some(HostId(host.id)), read_only: host.read_only, write_through });
+        rules.insert(name, HostRule { id: Some(HostId(host.id)), read_only: host.read_only });
     }
     hosts.allowed = if *allowed == AllowedHosts::Any { TargetHosts::Any } else { TargetHosts::Only(rules) };
     Ok(hosts)
@@ -55,7 +54,7 @@ pub(crate) fn iscsi(allowed: &AllowedHosts, attached: &AttachedHosts) -> Result<
         });
         access.addresses.extend(addresses.map(|addresses| (name.clone(), addresses)));
         let host_id = Some(basalt_scsi::HostId(host.id));
-        rules.insert(name, InitiatorRule { host_id, read_only: host.read_only, write_through: true });
+        rules.insert(name, InitiatorRule { host_id, read_only: host.read_only });
     }
     access.initiators = if *allowed == AllowedHosts::Any { Initiators::Any } else { Initiators::Only(rules) };
     Ok(access)

@@ -20,6 +20,10 @@ pub struct Hosts {
     pub tls_keys: BTreeMap<Nqn, TlsKeys>,
     /// Hosts that may connect only from these addresses. A change ends no connection.
     pub addresses: BTreeMap<Nqn, BTreeSet<IpAddr>>,
+    /// Force Unit Access for every write, because a host that reconnects after a power failure cannot tell
+    /// that cached writes are gone. Only mirrors and guests go without it unasked. A change ends no
+    /// connection.
+    pub write_through: bool,
 }
 
 impl From<AllowedHosts> for Hosts {
@@ -44,9 +48,6 @@ pub struct HostRule {
     pub id: Option<HostId>,
     /// Write protection for this host alone.
     pub read_only: bool,
-    /// Force Unit Access for each of its writes. A host that reconnects after a power failure cannot tell
-    /// that cached writes are gone.
-    pub write_through: bool,
 }
 
 impl Default for AllowedHosts {

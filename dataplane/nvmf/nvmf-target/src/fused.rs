@@ -229,7 +229,8 @@ mod tests {
             transfer_bytes_max: 131_072,
             challenged: false,
             has_epoch: false,
-            rule: &crate::HostRule { id: None, read_only: false, write_through: false },
+            rule: &crate::HostRule { id: None, read_only: false },
+            write_through: false,
         }
     }
 

@@ -64,6 +64,8 @@ pub(crate) struct IoContext<'a> {
     pub(crate) challenged: bool,
     /// Access rule of the host.
     pub(crate) rule: &'a HostRule,
+    /// Force Unit Access for every write.
+    pub(crate) write_through: bool,
 }
 
 impl IoContext<'_> {
@@ -86,7 +88,7 @@ impl IoContext<'_> {
 
     /// Returns true if a write must be durable before it completes.
     fn fua(&self, sqe: &Sqe) -> bool {
-        ReadWrite::parse(sqe).fua | self.rule.write_through
+        ReadWrite::parse(sqe).fua | self.write_through
     }
 
     /// Checks a half of a fused pair, of which the specification allows only `expected` there.

@@ -90,6 +90,7 @@ struct IoQueue {
     resets: u32,
     version: u64,
     namespaces: Arc<[Arc<Namespace>]>,
+    write_through: bool,
     rights: KnownRights,
     pairing: Pairing,
     reservations: Pending,
@@ -106,6 +107,7 @@ impl IoQueue {
             has_epoch,
             challenged: self.link.challenge().is_some(),
             rule: &self.link.rule,
+            write_through: self.write_through,
         }
     }
 }
@@ -301,6 +303,7 @@ impl Queue {
                     has_epoch: queue.link.has_epoch(),
                     challenged: queue.link.challenge().is_some(),
                     rule: &queue.link.rule,
+                    write_through: queue.write_through,
                 };
                 if sqe.is_plain() && queue.pairing.is_idle() {
                     context.command(sqe)
@@ -335,6 +338,7 @@ impl Queue {
                     has_epoch: queue.link.has_epoch(),
                     challenged: queue.link.challenge().is_some(),
                     rule: &queue.link.rule,
+                    write_through: queue.write_through,
                 };
                 context.reserve(queue.link.association.host.id, &mut queue.reservations, sqe, data)
             }
@@ -468,6 +472,7 @@ impl Queue {
                     return Activity::Unchanged;
                 }
                 queue.version = version;
+                queue.write_through = queue.subsystem.writes_through();
                 let namespaces = queue.subsystem.namespaces_of(&queue.link);
                 if Arc::ptr_eq(&namespaces, &queue.namespaces) {
                     return Activity::Unchanged;

@@ -104,6 +104,8 @@ struct State {
     tls_keys: BTreeMap<Nqn, TlsLogin>,
     /// Hosts that are bound to addresses.
     addresses: BTreeMap<Nqn, BTreeSet<IpAddr>>,
+    /// Force Unit Access for every write.
+    write_through: bool,
     namespaces: Arc<[Arc<Namespace>]>,
     controllers: BTreeMap<ControllerId, Arc<ControllerLink>>,
     /// Start of the search for a free identifier.
@@ -136,6 +138,7 @@ impl Subsystem {
             logins: BTreeMap::new(),
             tls_keys: BTreeMap::new(),
             addresses: BTreeMap::new(),
+            write_through: false,
             namespaces: Arc::from([]),
             controllers: BTreeMap::new(),
             next_controller: config.controller_ids.at(first_controller),
@@ -180,6 +183,10 @@ impl Subsystem {
     /// Namespaces that a controller sees.
     pub(crate) fn namespaces_of(&self, link: &ControllerLink) -> Arc<[Arc<Namespace>]> {
         link.private.get().cloned().unwrap_or_else(|| self.namespaces())
+    }
+
+    pub(crate) fn writes_through(&self) -> bool {
+        self.state().write_through
     }
 
     pub(crate) fn referrals(&self) -> Vec<Endpoint> {

@@ -42,6 +42,9 @@ pub struct Access {
     pub addresses: BTreeMap<Iqn, BTreeSet<IpAddr>>,
     /// Grants, of which a login needs one as well. `None` stands for every portal and address.
     pub grants: Option<Vec<Grant>>,
+    /// Force Unit Access for every write, because an initiator that logs in again after a power failure
+    /// cannot tell that cached writes are gone. A change ends all sessions.
+    pub write_through: bool,
 }
 
 /// Initiators that a target allows.
@@ -66,8 +69,6 @@ pub struct InitiatorRule {
     pub host_id: Option<HostId>,
     /// The disks are write-protected for it.
     pub read_only: bool,
-    /// Each of its writes is durable when it completes.
-    pub write_through: bool,
 }
 
 impl Access {
@@ -209,6 +210,7 @@ impl Target {
         if old != *new {
             let has_changed = |name: Iqn| {
                 old.rule(&name) != new.rule(&name)
+                    || old.write_through != new.write_through
                     || old.credential(&name) != new.credential(&name)
                     || new.addresses.get(&name).is_some_and(BTreeSet::is_empty)
             };
@@ -274,13 +276,14 @@ impl Target {
     /// is not allowed.
     #[must_use]
     pub fn terms_of(&self, initiator: &Iqn) -> Option<basalt_scsi::Initiator> {
-        let InitiatorRule { host_id, read_only, write_through } = self.state().check(initiator).ok()?;
+        let mut state = self.state();
+        let InitiatorRule { host_id, read_only } = state.check(initiator).ok()?;
         Some(basalt_scsi::Initiator {
             name: initiator.to_string(),
             port: 0,
             host_id,
             read_only,
-            write_through,
+            write_through: state.access.write_through,
         })
     }
 
@@ -332,7 +335,8 @@ impl Target {
         token: u64,
     ) -> Result<(NexusId, Arc<Presence>), Refusal> {
         let mut state = self.state();
-        let InitiatorRule { host_id, read_only, write_through } = state.check(initiator)?;
+        let InitiatorRule { host_id, read_only } = state.check(initiator)?;
+        let write_through = state.access.write_through;
         if !state.access.is_granted(initiator, route) {
             return Err(Refusal::NotGranted);
         }

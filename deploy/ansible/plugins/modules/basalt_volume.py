@@ -44,6 +44,12 @@ options:
   cache:
     description: Whether the caches of its pools are used. A new volume uses them.
     type: bool
+  write_cache:
+    description:
+      - Durability of writes. A new volume has V(WriteThrough), so each write is durable when it completes.
+      - With V(Unsafe), a power failure of a storage node loses the writes that hosts have not flushed.
+    type: str
+    choices: [WriteThrough, Unsafe]
   checksums:
     description:
       - Whether the data has checksums. A new volume has them from feature level 16 on.
@@ -213,6 +219,7 @@ ARGUMENTS: dict[str, Json] = {
     "allow_removal": {"type": "bool", "default": False},
     "thin": {"type": "bool"},
     "cache": {"type": "bool"},
+    "write_cache": {"type": "str", "choices": ["WriteThrough", "Unsafe"]},
     "checksums": {"type": "bool"},
     "scrub_interval": {"type": "str"},
     "limits": {"type": "dict", "options": {name: {"type": "str"} for name in LIMITS}},
@@ -246,7 +253,7 @@ def specification(options: Json) -> Json:
         "vhost": options["vhost_nodes"] is not None and {"nodes": options["vhost_nodes"]},
     }
     return {
-        **fields(options, "size", "replicas", "thin", "cache", "read_only", "transport"),
+        **fields(options, "size", "replicas", "thin", "cache", "write_cache", "read_only", "transport"),
         **fields(options, "volume_id", "preferred_node", "reclaim_policy", "checksums", "scrub_interval"),
         **{key: value for key, value in nested.items() if value},
     }

@@ -140,7 +140,7 @@ async fn a_volume_comes_back_with_its_labels_and_settings() {
         world.apiserver.create::<StorageNode>("n-1", node_spec("n-1"));
         let spec = json!({
             "size": "1Gi", "reclaimPolicy": reclaim, "limits": {"iops": 500}, "readOnly": true, "cache": false,
-            "scrubInterval": "1d", "trashRetention": "7d", "allowedHosts": ["*"],
+            "scrubInterval": "1d", "trashRetention": "7d", "allowedHosts": ["*"], "writeCache": "Unsafe",
         });
         world.apiserver.create::<Volume>("a", spec);
         work(&mut world).await;
@@ -160,6 +160,7 @@ async fn a_volume_comes_back_with_its_labels_and_settings() {
         assert_eq!(object.spec.trash_retention, former.spec.trash_retention);
         let spec = world.control.state().volumes()[&id.parse().unwrap()].spec.clone();
         assert_eq!((spec.limits.iops, spec.read_only, spec.uncached), (500, true, true));
+        assert!(spec.unsafe_write_cache);
         assert_eq!((spec.scrub_interval, spec.allowed_hosts.0.len()), (Some(0), 0));
     }
 }

@@ -214,6 +214,7 @@ impl CreateRequest {
             "thin": thin.unwrap_or(defaults.thin),
             "encrypted": self.parameters.encrypted,
             "cache": self.parameters.cache,
+            "writeCache": self.parameters.write_cache,
             "checksums": self.parameters.checksums,
             "scrubInterval": self.parameters.scrub_interval,
             "limits": self.parameters.attributes.limits(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use basalt_crds::replication::Replication;
-use basalt_crds::volume::Topology;
+use basalt_crds::volume::{Topology, WriteCache};
 use basalt_crds::{Retention, Size, Volume, ZONE_LABEL};
 use basalt_model::{NodeName, PoolName, Proof, RunningTime};
 use tonic::Status;
@@ -19,13 +19,14 @@ pub(super) const ATTACH_ANNOTATION: &str = "basalt.storage/attach";
 /// Annotation of a `Volume` whose class requires authentication.
 pub(super) const AUTHENTICATION_ANNOTATION: &str = "basalt.storage/authentication";
 /// Parameters that only a StorageClass has.
-const NAMES: [&str; 17] = [
+const NAMES: [&str; 18] = [
     ATTACH,
     AUTHENTICATION,
     TRANSPORT,
     "thin",
     "encrypted",
     "cache",
+    "writeCache",
     "checksums",
     "scrubInterval",
     "pool",
@@ -48,6 +49,7 @@ pub(super) struct Parameters {
     pub(super) thin: Option<bool>,
     pub(super) encrypted: bool,
     pub(super) cache: Option<bool>,
+    pub(super) write_cache: Option<WriteCache>,
     pub(super) checksums: Option<bool>,
     pub(super) scrub_interval: Option<String>,
     pub(super) attributes: Attributes,
@@ -93,6 +95,7 @@ impl Parameters {
         self.thin.is_none_or(|thin| thin == volume.spec.thin)
             && self.encrypted == volume.spec.encrypted
             && self.cache.unwrap_or(true) == volume.spec.cache.unwrap_or(true)
+            && self.write_cache == volume.spec.write_cache
             && self.checksums.is_none_or(|asked| Some(asked) == volume.spec.checksums)
             && (self.scrub_interval.is_none() || self.scrub_interval == volume.spec.scrub_interval)
             && self.attributes.describe(volume)
@@ -110,6 +113,10 @@ impl Parameters {
             "thin" => self.thin = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
             "encrypted" => self.encrypted = value.parse().map_err(|_| "write \"true\" or \"false\"")?,
             "cache" => self.cache = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
+            "writeCache" => {
+                let parsed = serde_json::from_value(value.into());
+                self.write_cache = Some(parsed.map_err(|_| "write WriteThrough or Unsafe")?);
+            }
             "checksums" => self.checksums = Some(value.parse().map_err(|_| "write \"true\" or \"false\"")?),
             "scrubInterval" => {
                 if value != "never"
@@ -194,7 +201,7 @@ mod tests {
             "zone": "z", "trashRetention": "0", "csi.storage.k8s.io/pvc/name": "data",
             "replicas": "1", "spreadLabel": "rack", "rebuildBandwidth": "50Mi", "replaceAfter": "1h",
             "followPod": "true", "authentication": "tls", "cache": "false",
-            "checksums": "true", "scrubInterval": "never",
+            "checksums": "true", "scrubInterval": "never", "writeCache": "Unsafe",
             "iopsLimit": "3k", "readIopsLimit": "2000", "writeIopsLimit": "0", "limitBurst": "1m",
             "bandwidthLimit": "3Gi", "readBandwidthLimit": "2Gi", "writeBandwidthLimit": "1Gi",
         });
@@ -210,6 +217,7 @@ mod tests {
         let expected = Parameters {
             encrypted: true,
             cache: Some(false),
+            write_cache: Some(WriteCache::Unsafe),
             checksums: Some(true),
             scrub_interval: Some("never".to_owned()),
             attach: Attach::Ublk,
@@ -264,6 +272,7 @@ mod tests {
             ("rebuildBandwidth", "9MB/s", "100Mi"),
             ("replaceAfter", "10", "10m"),
             ("checksums", "on", "\"true\" or \"false\""),
+            ("writeCache", "true", "WriteThrough or Unsafe"),
             ("scrubInterval", "0", "7d, or never"),
             ("attach", "nbd", "nvme-tcp"),
             ("authentication", "true", "auto, required or tls"),

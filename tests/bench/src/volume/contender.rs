@@ -15,7 +15,7 @@ use crate::subject::{Figures, Subject};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
-    /// Default settings, and a host that may use the write cache.
+    /// With `writeCache: Unsafe`, because SPDK's volumes have no durable writes.
     Basalt,
     /// The same with links in clear text, and without checksums.
     ClearLinks,
@@ -24,7 +24,7 @@ pub(super) enum Kind {
     /// A process for each replica.
     SpdkApart,
     Disk,
-    /// As `Basalt`, with a host that is attached like a pod's node.
+    /// Default settings, and a host that is attached like a pod's node.
     Attached,
     Ceph,
     SynchronousDisk,
@@ -33,8 +33,8 @@ pub(super) enum Kind {
 impl Kind {
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Basalt => "Basalt",
-            Self::ClearLinks => "Basalt without TLS",
+            Self::Basalt => "Basalt, Unsafe",
+            Self::ClearLinks => "Basalt, Unsafe, no TLS",
             Self::Spdk => "SPDK",
             Self::SpdkApart => "SPDK in three processes",
             Self::Disk => "fio",

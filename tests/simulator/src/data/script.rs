@@ -142,7 +142,12 @@ impl Script {
             pool: POOL.to_owned(),
             size,
             thin,
-            policy: basalt_desired::VolumePolicy { checksums: self.checksums, ..Default::default() },
+            // Hosts choose FUA for some writes, so the cache exercises both kinds.
+            policy: basalt_desired::VolumePolicy {
+                checksums: self.checksums,
+                unsafe_write_cache: true,
+                ..Default::default()
+            },
             content,
             provision: Provision::Create,
             nqn: nqn(id),

@@ -344,6 +344,8 @@ impl World {
             encrypted: self.key_service.is_some(),
             checksums,
             limits: self.users.limits,
+            // Hosts choose FUA for some writes, so the cache exercises both kinds. Earlier levels refuse it.
+            unsafe_write_cache: self.state.level() >= basalt_model::FeatureLevel::RELEASE_0_4,
             ..spec
         };
         self.order(Mutation::CreateVolume { name: name.clone(), uid: None, adopt: None, spec });

@@ -1,5 +1,6 @@
 //! Volumes by iSCSI: access, cut-off, takeover, and what they share with NVMe.
 
+mod durability;
 mod forwarding;
 mod logins;
 

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use basalt_nvmf_rdma::RdmaMeter;
-use basalt_nvmf_target::{AllowedHosts, ReservationStore, SubsystemConfig, Target};
+use basalt_nvmf_target::{AllowedHosts, Hosts, ReservationStore, SubsystemConfig, Target};
 use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn};
 use basalt_reactor::real::SocketEngine;
 use basalt_reactor::{ReactorOptions, Remote};
@@ -139,6 +139,9 @@ pub(crate) struct Options {
     /// Let every host connect, and every iSCSI initiator log in
     #[arg(long)]
     allow_any_host: bool,
+    /// Durability of the writes of NVMe-oF hosts and iSCSI initiators
+    #[arg(long, env = "BASALT_WRITE_CACHE", value_enum, ignore_case = true, default_value = "WriteThrough")]
+    write_cache: WriteCache,
     /// Folder for the reservations that hosts ask to persist through a power loss. Without it
     /// they end with the daemon. Caches need it too
     #[arg(long, env = "BASALT_STATE", value_name = "DIR")]
@@ -147,6 +150,16 @@ pub(crate) struct Options {
     iscsi: iscsi::Options,
     #[command(flatten)]
     rpc: rpc::Options,
+}
+
+/// Durability of a write that has completed. The values are those of a Volume's `writeCache`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[value(rename_all = "verbatim")]
+enum WriteCache {
+    /// Each write is durable when it completes
+    WriteThrough,
+    /// A power failure loses the writes that were not flushed, and hosts are not told
+    Unsafe,
 }
 
 fn nqn(text: &str) -> Result<Nqn, basalt_nvmf_transport::NqnError> {
@@ -196,6 +209,10 @@ impl Options {
         })
     }
 
+    fn writes_through(&self) -> bool {
+        self.write_cache == WriteCache::WriteThrough
+    }
+
     fn reactor_options(&self) -> ReactorOptions {
         let polling = self.polling.decide(self.cores.cores().len());
         ReactorOptions { polling, socket_engine: self.socket_engine, ..ReactorOptions::default() }
@@ -240,8 +257,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let entered = runtime.enter();
     let devices = registry::Devices::new(&opener, &remotes[0], &target, &disks);
     let mut targets = Targets::new(
-        Nvmf::new(Arc::clone(&target), listeners)?,
-        Iscsi::new(&remotes),
+        Nvmf::new(Arc::clone(&target), listeners, options.writes_through())?,
+        Iscsi::new(&remotes, options.writes_through()),
         Vhost::new(std::path::absolute(&options.vhost_dir)?, &options.cores, &remotes),
         Exports::new(opener.state.as_ref().map(|(_, store)| Arc::clone(store))),
     );
@@ -358,7 +375,8 @@ fn nvme_target(options: &Options, opener: &Disks, allowed: AllowedHosts) -> anyh
             model: disks::MODEL.to_owned(),
             controller_ids: ControllerIdRange::ALL,
         };
-        target.add_subsystem(config, allowed)?;
+        target.add_subsystem(config, AllowedHosts::default())?;
+        target.set_hosts(nqn, Hosts { write_through: options.writes_through(), ..allowed.into() })?;
     }
     if let Some((_, store)) = &opener.state {
         target.keep_reservations(Arc::clone(store));

@@ -106,7 +106,8 @@ impl IscsiExporter {
         if !export.iscsi {
             return self.remove(*volume, Withdrawal::ForNow);
         }
-        let access = crate::hosts::iscsi(&export.allowed_hosts, &export.attached)?;
+        let mut access = crate::hosts::iscsi(&export.allowed_hosts, &export.attached)?;
+        access.write_through = export.write_through;
         if let Some(served) = self.served.borrow_mut().get_mut(volume) {
             served.target.set_access(access);
             served.disk.set_other_groups(other_groups(export));

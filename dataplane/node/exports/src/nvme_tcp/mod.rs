@@ -14,8 +14,8 @@ use basalt_desired::DesiredReplica;
 use basalt_ids::VolumeId;
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvmf_target::{
-    Clones, Namespace, NamespaceIdentity, NewNamespace, Nsid, ReservationState, ReservationStore, Subsystem,
-    SubsystemConfig, Target, TargetError,
+    Clones, Hosts, Namespace, NamespaceIdentity, NewNamespace, Nsid, ReservationState, ReservationStore,
+    Subsystem, SubsystemConfig, Target, TargetError,
 };
 use basalt_nvmf_transport::{ControllerIdRange, Nqn, NqnError};
 use basalt_reactor::Handle;
@@ -97,9 +97,9 @@ impl NvmeTcpExporter {
     }
 
     fn serve(&self, export: Export) -> Result<(), Refusal> {
-        let Export { volume, identity, allowed_hosts, attached, device, path, .. } = export;
+        let Export { volume, identity, allowed_hosts, attached, device, path, write_through, .. } = export;
         let nqn = Nqn::new(&identity.nqn)?;
-        let hosts = crate::hosts::nvme(&allowed_hosts, &attached)?;
+        let hosts = Hosts { write_through, ..crate::hosts::nvme(&allowed_hosts, &attached)? };
         if self.subsystem(volume).is_some_and(|served| served.config().nqn == nqn) {
             self.target.set_hosts(&nqn, hosts)?;
             // The volume may have grown.

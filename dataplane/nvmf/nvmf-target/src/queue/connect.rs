@@ -399,6 +399,7 @@ impl Queue {
         let controller = link.id;
         self.role = Role::Io(IoQueue {
             id,
+            write_through: subsystem.writes_through(),
             subsystem,
             link,
             resets,

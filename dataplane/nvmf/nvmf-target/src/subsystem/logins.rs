@@ -53,7 +53,8 @@ impl State {
 
 impl Subsystem {
     /// Replaces all hosts under one lock, so that no Connect finds a name without its secret.
-    pub(crate) fn set_hosts(&self, Hosts { allowed, credentials, tls_keys, addresses }: Hosts) {
+    pub(crate) fn set_hosts(&self, hosts: Hosts) {
+        let Hosts { allowed, credentials, tls_keys, addresses, write_through } = hosts;
         let mut state = self.state();
         state.set_allowed(allowed);
         state.logins.retain(|host, _| credentials.contains_key(host));
@@ -65,6 +66,7 @@ impl Subsystem {
             state.set_tls_keys(&host, keys);
         }
         state.addresses = addresses;
+        state.write_through = write_through;
         drop(state);
         self.changed();
     }

@@ -10,16 +10,14 @@ use basalt_nvme_wire::Status;
 use basalt_nvme_wire::fabrics::CONTROLLER_ANY;
 use basalt_nvme_wire::identify::{self, IdentifyNamespace};
 use basalt_nvme_wire::opcode::Io;
-use basalt_nvmf_target::{Activity, AllowedHosts, HostRule, Queue, Step, SubsystemListener};
+use basalt_nvmf_target::{Activity, AllowedHosts, HostRule, Hosts, Queue, Step, SubsystemListener};
 use basalt_nvmf_transport::HostId;
 
 /// Every byte of the identifier with which the host connects.
 const OWN_ID: u8 = 3;
 
 fn only(id: u8, read_only: bool) -> AllowedHosts {
-    AllowedHosts::Only(
-        [(nqn(HOST), HostRule { id: Some(HostId([id; 16])), read_only, write_through: true })].into(),
-    )
+    AllowedHosts::Only([(nqn(HOST), HostRule { id: Some(HostId([id; 16])), read_only })].into())
 }
 
 #[test]
@@ -55,11 +53,12 @@ fn a_read_only_host_changes_neither_data_nor_reservations() {
 }
 
 #[test]
-fn each_write_of_a_write_through_host_is_forced() {
-    for (hosts, fua) in [(AllowedHosts::Any, false), (only(OWN_ID, false), true)] {
-        let target = target();
-        target.set_allowed_hosts(&nqn(SUBSYSTEM), hosts).unwrap();
-        let (_admin, mut io) = (admin(&target), io(&target));
+fn write_through_forces_each_write_and_changes_under_a_connected_host() {
+    let target = target();
+    let (_admin, mut io) = (admin(&target), io(&target));
+    for fua in [true, false, true] {
+        target.set_hosts(&nqn(SUBSYSTEM), Hosts { write_through: fua, ..AllowedHosts::Any.into() }).unwrap();
+        assert_eq!(io.refresh(), Activity::Unchanged);
         for (opcode, length, operation) in [
             (Io::Write, 512, Operation::Write { fua }),
             (Io::WriteZeroes, 0, Operation::WriteZeroes { unmap: false, fua }),

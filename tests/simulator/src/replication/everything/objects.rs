@@ -311,6 +311,7 @@ fn object_spec(spec: &VolumeSpec, adopt: Option<VolumeId>) -> crds::volume::Volu
         thin: spec.thin,
         encrypted: spec.encrypted,
         checksums: spec.checksums,
+        write_cache: spec.unsafe_write_cache.then_some(crds::volume::WriteCache::Unsafe),
         limits: crds::limits::Limits::of(spec.limits.rates(), spec.limits.burst_seconds),
         topology: spec.selector.node.as_ref().map(ToString::to_string).map(on_node),
         preferred_node: spec.selector.preferred.as_ref().map(ToString::to_string),

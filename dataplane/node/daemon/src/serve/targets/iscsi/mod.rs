@@ -52,10 +52,12 @@ pub(crate) struct Iscsi {
     initiator_groups: BTreeMap<u32, InitiatorGroup>,
     auth_groups: BTreeMap<u32, Option<Secret>>,
     nodes: BTreeMap<Iqn, Node>,
+    /// Force Unit Access for every write of an initiator.
+    write_through: bool,
 }
 
 impl Iscsi {
-    pub(crate) fn new(reactors: &[Remote]) -> Self {
+    pub(crate) fn new(reactors: &[Remote], write_through: bool) -> Self {
         let targets = Targets::new();
         Self {
             sockets: Sockets::new(reactors, &targets),
@@ -65,6 +67,7 @@ impl Iscsi {
             initiator_groups: BTreeMap::new(),
             auth_groups: BTreeMap::new(),
             nodes: BTreeMap::new(),
+            write_through,
         }
     }
 
@@ -77,6 +80,7 @@ impl Iscsi {
         binds: &[SocketAddr],
         advertised: &[SocketAddr],
     ) -> anyhow::Result<Vec<SocketAddr>> {
+        let access = Access { write_through: self.write_through, ..access };
         let units = disks.iter().map(|disk| Arc::clone(&disk.unit)).collect();
         let config = TargetConfig { name: name.clone(), disks: units, portal_group: FLAGS_GROUP };
         let target = self.targets.add(config, access.clone())?;
@@ -153,6 +157,7 @@ impl Iscsi {
         };
         Access {
             initiators: Initiators::Any,
+            write_through: self.write_through,
             chap: secret.map(|secret| secret.chap.clone().requiring_mutual(auth.is_mutual)),
             grants: Some(maps.iter().filter_map(grant).collect()),
             ..Access::default()

@@ -1,15 +1,15 @@
 //! Hosts of a subsystem, and their keys.
 
 use basalt_nvmf_auth::psk::{ConfiguredPsk, Derivation, IdentityVersion, TlsKeys};
-use basalt_nvmf_auth::{Credentials, FileError, Group, Hash, Secret};
-use basalt_nvmf_target::{AllowedHosts, Hosts, Target};
+use basalt_nvmf_auth::{Credentials, FileError, Secret};
+use basalt_nvmf_target::{AllowedHosts, Hosts};
 use basalt_nvmf_transport::Nqn;
 use basalt_spdk_rpc::{Errno, Error, Params};
 use serde_json::{Value, json};
 
-use super::changing;
 use super::listeners::SOCKET_HOSTS;
 use super::subsystems::Subsystem;
+use super::{Nvmf, changing};
 use crate::serve::registry::{Method, Registry, failure};
 use crate::serve::targets::keyring::{Key, Keyring};
 use crate::serve::targets::{DONE, Result, drain, invalid, without_nulls};
@@ -59,16 +59,17 @@ impl Host {
 }
 
 impl Subsystem {
-    pub(super) fn apply_hosts(&self, target: &Target, hashes: &[Hash], groups: &[Group]) -> Result<()> {
+    pub(super) fn apply_hosts(&self, nvmf: &Nvmf) -> Result<()> {
+        let Nvmf { target, hashes, groups, .. } = nvmf;
         let allowed =
             if self.allow_any_host { AllowedHosts::Any } else { self.hosts.keys().cloned().collect() };
-        let mut hosts = Hosts::from(allowed);
+        let mut hosts = Hosts { write_through: nvmf.write_through, ..allowed.into() };
         for (nqn, host) in &self.hosts {
             if let Some(secret) = &host.secret {
                 let credentials = Credentials {
                     controller_secret: host.controller_secret.as_ref().map(|key| key.value.clone()),
-                    hashes: hashes.to_vec(),
-                    groups: groups.to_vec(),
+                    hashes: hashes.clone(),
+                    groups: groups.clone(),
                     ..Credentials::new(secret.value.clone())
                 };
                 hosts.credentials.insert(nqn.clone(), credentials);
@@ -131,8 +132,9 @@ fn change(
     let nvmf = &mut registry.targets.nvmf;
     let subsystem = changing(&mut nvmf.subsystems, params)?;
     edit(subsystem)?;
-    subsystem.apply_hosts(&nvmf.target, &nvmf.hashes, &nvmf.groups)?;
-    drain(|| nvmf.target.subsystem(subsystem.nqn.as_str()).is_some_and(|served| served.is_draining()))?;
+    let nqn = subsystem.nqn.clone();
+    nvmf.subsystems[nqn.as_str()].apply_hosts(nvmf)?;
+    drain(|| nvmf.target.subsystem(nqn.as_str()).is_some_and(|served| served.is_draining()))?;
     DONE
 }
 

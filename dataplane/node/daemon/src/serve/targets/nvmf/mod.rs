@@ -63,10 +63,16 @@ pub(crate) struct Nvmf {
     groups: Vec<Group>,
     /// Number of subsystems that were ever made.
     created: usize,
+    /// Force Unit Access for every write of a host.
+    write_through: bool,
 }
 
 impl Nvmf {
-    pub(crate) fn new(target: Arc<Target>, listeners: Listeners) -> anyhow::Result<Self> {
+    pub(crate) fn new(
+        target: Arc<Target>,
+        listeners: Listeners,
+        write_through: bool,
+    ) -> anyhow::Result<Self> {
         let discovery = Subsystem { allow_any_host: true, ..Subsystem::new(Nqn::new(DISCOVERY_NQN)?, 0) };
         Ok(Self {
             target,
@@ -76,6 +82,7 @@ impl Nvmf {
             hashes: Hash::ALL.to_vec(),
             groups: Group::ALL.to_vec(),
             created: 0,
+            write_through,
         })
     }
 
@@ -232,7 +239,7 @@ fn set_config(registry: &mut Registry, mut params: Params) -> Result {
     nvmf.hashes = hashes.unwrap_or_else(|| nvmf.hashes.clone());
     nvmf.groups = groups.unwrap_or_else(|| nvmf.groups.clone());
     for subsystem in nvmf.subsystems.values().filter(|one| !one.is_from_flags && !one.hosts.is_empty()) {
-        subsystem.apply_hosts(&nvmf.target, &nvmf.hashes, &nvmf.groups)?;
+        subsystem.apply_hosts(nvmf)?;
     }
     DONE
 }

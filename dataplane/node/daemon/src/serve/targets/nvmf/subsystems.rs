@@ -176,7 +176,7 @@ fn create(registry: &mut Registry, mut params: Params) -> Result {
         .add_subsystem(SubsystemConfig { nqn, serial, model, controller_ids }, AllowedHosts::default());
     added.map_err(|error| unable(error.to_string()))?;
     subsystem.apply_listeners(&nvmf.target)?;
-    subsystem.apply_hosts(&nvmf.target, &nvmf.hashes, &nvmf.groups)?;
+    subsystem.apply_hosts(nvmf)?;
     nvmf.created += 1;
     nvmf.subsystems.insert(name, subsystem);
     DONE
