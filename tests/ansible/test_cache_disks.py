@@ -65,3 +65,14 @@ def test_a_pod_wipes_only_a_cache_that_its_host_knows(monkeypatch, found):
     monkeypatch.setattr(kube_pods, "run_pod", run_pod)
     kube_pods.wipe(kube, {"repository": "r", "tag": "1"}, "n", "/c", "ours", found)
     assert ("--force=/c" in str(run_pod.call_args)) == (found == "ours") != kube.warn.called
+
+
+def test_a_wipe_that_makes_progress_outlasts_the_timeout(monkeypatch):
+    monkeypatch.setattr(kube_pods, "PROGRESS_SECONDS", 0)
+    phases = ["Running"] * 3 + ["Succeeded"]
+    kube, lines = Mock(), (f"zeroed {count}" for count in range(9))
+    kube.get.side_effect = [{"status": {"phase": it}, "spec": {"nodeName": "n"}} for it in phases]
+    kube.kubectl.side_effect = lambda *words, **_: next(lines) if words[0] == "logs" else ""
+    # Without any time to wait, an obstacle is a timeout.
+    kube.until.side_effect = lambda _, obstacle: obstacle() and pytest.fail("it has timed out")
+    assert kube_pods.run_pod(kube, {"metadata": {"name": "wipe"}})[0]

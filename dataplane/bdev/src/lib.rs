@@ -36,6 +36,7 @@ mod request;
 mod swap_lock;
 mod units;
 mod write_cache;
+mod zeroing;
 
 pub use async_channel::AsyncChannel;
 pub use condition::Condition;
@@ -52,3 +53,4 @@ pub use metered::{MeterFilter, MeteredDevice};
 pub use request::{Completion, Operation, Rejected, Request};
 pub use units::{BlockCount, BlockSize, Lba};
 pub use write_cache::{FlushGeneration, WriteCache};
+pub use zeroing::zero_range;

@@ -114,9 +114,20 @@ impl Job {
         }
         let poll = async || {
             ensure!(site.is_node_ready(&self.node).await?, "node {} is not ready any more", self.node);
-            Ok(ended(self.state(site).await?).map_or(Poll::Left("it runs".to_owned()), Poll::Done))
+            Ok(match ended(self.state(site).await?) {
+                Some(end) => Poll::Done(end),
+                None => Poll::Left(self.last_line(site).await.unwrap_or_else(|| "it runs".to_owned())),
+            })
         };
         wait::until(&format!("pod {} has ended", self.name), RunningTime(u64::MAX), poll).await
+    }
+
+    /// Returns the tool's latest line, which tells the progress of a wipe.
+    async fn last_line(&self, site: &Site) -> Option<String> {
+        let (api, params) =
+            (site.release.api::<Pod>(), LogParams { tail_lines: Some(1), ..LogParams::default() });
+        let log = site.kubernetes().ask("read the log of a pod", api.logs(&self.name, &params)).await.ok()?;
+        log.lines().next().map(str::to_owned)
     }
 
     /// Returns all that the tool has printed.

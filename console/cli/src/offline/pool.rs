@@ -52,7 +52,7 @@ pub(crate) enum PoolCommand {
         #[arg(long, value_name = "SNAPSHOT")]
         to: String,
     },
-    /// Make a disk blank that is not in service. Its data is lost
+    /// Zero a whole disk that is not in service, which makes it blank. Its data is lost
     Wipe {
         /// The node
         #[arg(value_parser = object_name)]
@@ -132,8 +132,13 @@ async fn attempt(site: &mut Site, command: &PoolCommand, format: Format) -> anyh
             // The answer may have taken long.
             check_locks(site, &daemon).await?;
             let (code, output) = run_tool(site, &daemon, Kind::Beside, tool).await?;
-            show(output.trim_end(), &json!({"node": node, "disk": disk, "wiped": true}), format)
-                .map(|()| code)
+            // The earlier lines are progress, which was shown meanwhile.
+            show(
+                output.lines().last().unwrap_or_default(),
+                &json!({"node": node, "disk": disk, "wiped": true}),
+                format,
+            )
+            .map(|()| code)
         }
         PoolCommand::Resume => {
             let Some(Repair::Pools { node }) = site.repair()? else {

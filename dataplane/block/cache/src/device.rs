@@ -1,9 +1,11 @@
 //! A device as the engine uses it: byte offsets and futures.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use basalt_bdev::{AsyncChannel, BlockDevice, DeviceInfo, IoError, Lba, OpenError, Operation, Request};
+use basalt_bdev::{
+    AsyncChannel, BlockDevice, DeviceInfo, IoError, Lba, OpenError, Operation, Request, zero_range,
+};
 use basalt_dma::Payload;
 use basalt_reactor::Handle;
 
@@ -56,6 +58,16 @@ impl Device {
             offset = end;
         }
         Ok(())
+    }
+
+    /// Zeroes a range durably.
+    pub(crate) async fn zero(
+        &self,
+        bytes: Range<u64>,
+        progress: impl FnMut(u64) -> ControlFlow<()>,
+    ) -> Result<(), IoError> {
+        zero_range(&self.channel, self.info(), bytes, progress).await?;
+        self.flush().await
     }
 
     pub(crate) async fn flush(&self) -> Result<(), IoError> {

@@ -1,5 +1,6 @@
 //! The fast disks of a cache: their superblocks, and the place of each position.
 
+use std::ops::ControlFlow;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
@@ -31,7 +32,7 @@ pub struct FastDisk {
 }
 
 impl FastDisk {
-    /// Makes the disk blank if it holds a cache of `owner`, with dirty data or without.
+    /// Frees the disk for the next cache of its pool if it holds one of `owner`, with dirty data or without.
     ///
     /// # Errors
     /// The disk cannot be read or written.
@@ -158,9 +159,13 @@ impl FastDisks {
         written.map(drop).map_err(|error| member.fault(error))
     }
 
-    /// Makes the disks blank again.
-    pub(crate) async fn wipe(&self) -> Result<(), CacheError> {
+    /// Zeroes the disks, until `is_stopped`. The superblocks go last, so a disk with data never looks blank.
+    pub(crate) async fn wipe(&self, is_stopped: impl Fn() -> bool) -> Result<(), CacheError> {
         for member in &self.members {
+            tracing::info!(disk = member.name, "zeroing a disk of a detached cache");
+            let log = MARGIN_BYTES..member.device.info().bytes() - MARGIN_BYTES;
+            let goes_on = |_| if is_stopped() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+            member.device.zero(log, goes_on).await.map_err(|error| member.fault(error))?;
             member.write_superblock(&[0; LINE]).await?;
         }
         Ok(())

@@ -339,6 +339,21 @@ fn a_corrupt_dirty_line_stays_a_media_error_after_it_is_cleaned() {
 }
 
 #[test]
+fn a_detached_cache_leaves_no_data_on_its_disk() {
+    run(1, async |handle| {
+        let rig = Rig::on(handle, Mode::WriteBack, ram(256 * MIB)).attach().await;
+        rig.scatter(8).await;
+        let cache = rig.cache.as_ref().unwrap();
+        cache.configure(None);
+        assert_eq!(cache.ended().await, basalt_cache::State::Detached);
+        let (fast, zeroes) = (Bytes::open(&rig.handle, &*rig.setup.fast[0].device), vec![0; 1 << 20]);
+        for mib in 0..FAST_BYTES / MIB {
+            assert!(fast.read(mib * MIB, 1 << 20).await.unwrap() == zeroes, "MiB {mib}");
+        }
+    });
+}
+
+#[test]
 fn a_lost_line_of_a_plain_disk_stays_a_media_error_without_its_cache() {
     run(1, async |handle| {
         let slow = ram(256 * MIB);

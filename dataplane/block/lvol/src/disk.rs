@@ -1,11 +1,12 @@
 //! Disk of a pool, for metadata: byte offsets and futures instead of blocks and polling.
 
 use std::cell::Cell;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use basalt_bdev::{
     AsyncChannel, BlockCount, BlockDevice, BlockSize, Capabilities, Completion, IoError, Lba, Operation,
-    Request,
+    Request, zero_range,
 };
 use basalt_dma::{Buffer, Payload};
 use basalt_reactor::Handle;
@@ -41,7 +42,7 @@ pub struct PoolDisk {
 /// Content of a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskContent {
-    /// Blank: the first and last megabyte are zero.
+    /// Blank: the first and last megabyte are zero. Nothing is known of the rest.
     Blank,
     /// Data of another system, or a damaged pool.
     Foreign(ForeignContent),
@@ -59,17 +60,38 @@ pub async fn examine(handle: &Handle, disk: &PoolDisk) -> Result<DiskContent, Di
     DiskIo::open(handle, disk)?.examine().await
 }
 
-/// Makes a disk blank, whatever it holds. Its data is lost.
+/// Zeroes a whole disk, whatever it holds. `progress` gets the bytes that are done.
+///
+/// The labels at both ends go last, so an interruption never makes a disk with data look blank. Otherwise it
+/// leaves the same states as one of [`remove_labels`].
+///
+/// # Errors
+/// A read or write failed.
+pub async fn wipe(handle: &Handle, disk: &PoolDisk, mut progress: impl FnMut(u64)) -> Result<(), DiskFault> {
+    let io = DiskIo::open(handle, disk)?;
+    io.leave_pool().await?;
+    let middle = PROBE_BYTES as u64..io.bytes().saturating_sub(PROBE_BYTES as u64);
+    let report = |done| {
+        progress(done);
+        ControlFlow::Continue(())
+    };
+    zero_range(&io.channel, io.device.info(), middle, report).await.map_err(io.fault("write zeroes"))?;
+    io.flush().await?;
+    io.remove_labels().await
+}
+
+/// Frees a disk for a pool that is created on it at once. Its old data stays, which no volume of the new pool
+/// can read. A disk that goes anywhere else needs [`wipe`].
 ///
 /// A disk of a pool leaves that pool before any of its data changes. After an interruption it is untouched,
 /// blank, or like a disk of an interrupted creation, which a new pool accepts.
 ///
 /// # Errors
 /// A read or write failed.
-pub async fn wipe(handle: &Handle, disk: &PoolDisk) -> Result<(), DiskFault> {
+pub async fn remove_labels(handle: &Handle, disk: &PoolDisk) -> Result<(), DiskFault> {
     let io = DiskIo::open(handle, disk)?;
     io.leave_pool().await?;
-    io.wipe().await
+    io.remove_labels().await
 }
 
 /// Open disk.
@@ -326,7 +348,7 @@ impl DiskIo {
 
     /// Zeroes everything by which this and other systems recognise a disk, and flushes. The superblocks go
     /// last: without them, whatever an interruption leaves would count as foreign data.
-    pub(crate) async fn wipe(&self) -> Result<(), DiskFault> {
+    pub(crate) async fn remove_labels(&self) -> Result<(), DiskFault> {
         let probe = self.bytes().min(PROBE_BYTES as u64);
         // Cover the largest journals, so that no journal group of an earlier pool survives.
         let (metadata, page) = (33 << 20, PAGE_BYTES as u64);

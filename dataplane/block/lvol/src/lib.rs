@@ -56,7 +56,7 @@ mod volume_shared;
 
 pub use cache_label::{patch_cache_label, store_cache_label};
 pub use checksums::{CHECKSUM_MEMORY_DEFAULT, Findings};
-pub use disk::{DiskContent, PoolDisk, examine, wipe};
+pub use disk::{DiskContent, PoolDisk, examine, remove_labels, wipe};
 pub use error::{
     CreateError, DifferenceError, DiskFault, DiskRefusal, FaultCause, GrowError, ImportError, MixedBlocks,
     ReadOnlyReason, VolumeError,

@@ -1,10 +1,10 @@
 //! The disk as the layer uses it: addresses, slices and futures.
 
 use std::cell::Cell;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use basalt_bdev::{AsyncChannel, BlockCount, BlockDevice, IoError, Lba};
+use basalt_bdev::{AsyncChannel, BlockCount, BlockDevice, IoError, Lba, zero_range};
 use basalt_reactor::Handle;
 use futures::stream::{FuturesUnordered, StreamExt};
 
@@ -24,17 +24,34 @@ const READS_MAX: usize = 32;
 const BAD_RUN_MAX: usize = 8;
 const ZONE_SLOTS: Range<usize> = 32..1 << 32;
 
-/// Makes a disk blank, whatever it holds. The disk must not be open. This is no secure erase.
+/// Zeroes the conventional zones of a disk and resets the others, whatever they hold. The disk must not be
+/// open. `progress` gets the offset that the zeroing has reached.
 ///
 /// # Errors
 /// The disk is unsuitable or failed. It may be partly erased then.
-pub async fn erase(handle: &Handle, disk: &dyn ZonedDisk) -> Result<(), ZonedError> {
+pub async fn erase(
+    handle: &Handle,
+    disk: &dyn ZonedDisk,
+    mut progress: impl FnMut(u64),
+) -> Result<(), ZonedError> {
     let medium = Medium::open(handle, disk).await?;
     for (index, zone) in medium.zones.iter().enumerate() {
         // Left alone on the disk, such a zone could open as an older state.
         if zone.state == ZoneState::ReadOnly && is_blank(&medium, index, 0..BLOCK_BYTES).await == Ok(false) {
             return Err(ZonedError::Unsuitable("a read-only zone cannot be erased; replace the disk"));
         }
+    }
+    // The ends of a conventional zone go last, because they decide whether the disk looks blank.
+    for (index, zone) in medium.zones.iter().enumerate().filter(|(_, it)| it.state == ZoneState::Conventional)
+    {
+        let (info, [first, last]) = (medium.device.info(), medium.ends(index));
+        let offset = |slot: usize| info.block_size().offset_of(zone.start) + (slot * BLOCK_BYTES) as u64;
+        let report = |done| {
+            progress(done);
+            ControlFlow::Continue(())
+        };
+        zero_range(&medium.channel, info, offset(first.end)..offset(last.start), report).await?;
+        medium.flush().await?;
     }
     let mut written = Vec::new();
     for (index, zone) in medium.zones.iter().enumerate() {

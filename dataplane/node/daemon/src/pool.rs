@@ -22,6 +22,7 @@ use uuid::Uuid;
 
 use crate::disks::claims::{self, refusal};
 use crate::disks::nvme::{Access, NvmeDisks};
+use crate::disks::progress;
 use crate::disks::spec::named_uuid;
 use crate::disks::zoned::RawDisk;
 use crate::reactors::on_this_thread;
@@ -65,7 +66,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         disks: Disks,
     },
-    /// Make a disk blank, so that a pool can be created on it. Its data is lost
+    /// Zero a whole disk, which makes it blank. Its data is lost
     #[command(after_help = EXIT_CODES)]
     Wipe {
         /// The device or file, pci:ADDRESS or serial:NUMBER
@@ -110,9 +111,9 @@ pub(crate) fn run(command: &Command) -> ExitCode {
     ExitCode::from(NOT_DONE)
 }
 
-/// Prints an error. If that fails, the exit code still shows it.
-fn tell(error: &str) {
-    drop(writeln!(std::io::stderr(), "basaltd: {error}"));
+/// Prints an error or progress. If that fails, the exit code still shows the outcome.
+fn tell(words: &str) {
+    drop(writeln!(std::io::stderr(), "basaltd: {words}"));
 }
 
 /// Returns false if the check has found and printed errors.
@@ -213,10 +214,11 @@ async fn wipe_disk(
     let check = async |disk: &PoolDisk| {
         may_wipe(disk, &examine(handle, disk).await?, named, destroyed).map_err(anyhow::Error::msg)
     };
+    let progress = progress::zeroing(raw.device().info().bytes(), tell);
     let Some(zones) = raw.zones(handle).map_err(refusal)? else {
         let disk = PoolDisk { name, device: raw.device() };
         check(&disk).await?;
-        return Ok(wipe(handle, &disk).await?);
+        return Ok(wipe(handle, &disk, progress).await?);
     };
     match raw.translate(handle, Rc::clone(&zones), true).await {
         Ok(device) => check(&PoolDisk { name, device }).await?,
@@ -224,7 +226,7 @@ async fn wipe_disk(
         // A read error may pass, and may hide an intact pool, which `--force` must not destroy.
         Err(problem) => return Err(refusal(problem)),
     }
-    Ok(basalt_zoned::erase(handle, &*zones).await?)
+    Ok(basalt_zoned::erase(handle, &*zones, progress).await?)
 }
 
 /// Fails with the remedy unless the person has named what would be lost.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import time
 
 from .kube import Json, Kube, KubeError, Stuck, labels_of, listed
 from .kube_health import pod_obstacle
@@ -13,6 +14,8 @@ POD_SECURITY = "pod-security.kubernetes.io/enforce"
 PULL_SECRET = "basalt-registry"
 # Time in which a daemon closes the disks of a pool that was removed.
 CLOSE_SECONDS = 60
+# Pause between two looks at a pod that makes progress.
+PROGRESS_SECONDS = 2
 # Refusal of `basaltd pool wipe` (`may_wipe` in dataplane/node/daemon/src/pool.rs).
 OWNER = re.compile(r"is a disk of the pool ([-0-9a-f]{36}) of cluster ([-0-9a-f]{36});")
 # Its refusal of a cache, which names no owner (dataplane/block/lvol/src/foreign_content.rs).
@@ -56,14 +59,26 @@ def pod_manifest(name: str, image: Json, program: str, command: list[str]) -> Js
 
 
 def run_pod(kube: Kube, manifest: Json, claim: str = "") -> tuple[bool, str, str]:
-    """Runs a pod and deletes it. Returns true if it succeeded, its output, and its node."""
+    """Runs a pod and deletes it. Returns true if it succeeded, its output, and its node.
+
+    Each new line of its output starts the timeout again, because a wipe can take hours.
+    """
     name = manifest["metadata"]["name"]
     pod: Json = {}
+    last_line = ""
+
+    def has_ended() -> bool:
+        return pod.get("status", {}).get("phase") in ("Succeeded", "Failed")
 
     def obstacle() -> str | None:
+        nonlocal last_line
         pod.update(kube.get("pod", name) or {})
-        if pod.get("status", {}).get("phase") in ("Succeeded", "Failed"):
+        if has_ended():
             return None
+        if pod.get("status", {}).get("phase") == "Running":
+            before, last_line = last_line, kube.kubectl("logs", "--tail=1", name)
+            if last_line != before:
+                return None
         found = pod_obstacle(pod) or "it has not ended"
         return Stuck(found) if "NeverPull" in found or "ImagePullBackOff" in found else found
 
@@ -72,6 +87,9 @@ def run_pod(kube: Kube, manifest: Json, claim: str = "") -> tuple[bool, str, str
     kube.kubectl("create", "--filename=-", stdin=manifest)
     try:
         kube.until(f"pod {name} has run", obstacle)
+        while not has_ended():
+            time.sleep(PROGRESS_SECONDS)
+            kube.until(f"pod {name} has run", obstacle)
         return pod["status"]["phase"] == "Succeeded", kube.kubectl("logs", name), pod["spec"]["nodeName"]
     except KubeError as error:
         events = kube.items("events", "--field-selector=type=Warning", "--sort-by=.lastTimestamp")
@@ -84,9 +102,9 @@ def run_pod(kube: Kube, manifest: Json, claim: str = "") -> tuple[bool, str, str
 
 
 def wipe(kube: Kube, image: Json, node: str, disk: str, owner_id: str | None, host_found: str = "") -> None:
-    """Blanks a disk if its pool or its cluster has this id. Any other content stays, with a warning.
+    """Zeroes a disk if its pool or its cluster has this id. Any other content stays, with a warning.
 
-    A cache is blanked if its host has found that id for it.
+    A cache is zeroed if its host has found that id for it.
     """
     said = ""
 
@@ -114,7 +132,7 @@ def wipe(kube: Kube, image: Json, node: str, disk: str, owner_id: str | None, ho
         return succeeded
 
     def in_use() -> str | None:
-        # Without a flag, the tool only says whose disk it is.
+        # Without a flag, the tool says whose disk it is, and zeroes only a disk without labels.
         return Stuck(said) if not is_wiped() and "is in use" in said else None
 
     kube.until(f"{disk} of {node} is closed", in_use, CLOSE_SECONDS)

@@ -13,7 +13,7 @@ options:
   state:
     description:
       - V(uninstalled) removes the release, and leaves all data.
-      - V(wiped) also blanks the disks of the cluster's pools and of their caches.
+      - V(wiped) also zeroes the disks of the cluster's pools and of their caches.
       - V(purged), after V(wiped), deletes claims, volumes, labels and CRDs. They are the record of what is
         to be wiped, so they go last.
     type: str

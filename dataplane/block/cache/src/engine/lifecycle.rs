@@ -103,6 +103,8 @@ impl Engine {
             settings: Cell::new(None),
             permission: Cell::new(Permission::Nothing),
             end: OnceCell::new(),
+            is_closed: Cell::new(false),
+            is_zeroing: Cell::new(false),
             log: RefCell::default(),
             cleaned: Cell::new(superblock.cleaned.get()),
             dirty_end: Cell::new(0),
@@ -126,7 +128,8 @@ impl Engine {
             slow.is_confirmed.get()
         });
         let mut disks = disks.to_vec();
-        disks.retain(|(index, _)| !self.has_ended() && !self.slow.borrow().contains_key(index));
+        let has_left = self.has_ended() || self.is_zeroing.get();
+        disks.retain(|(index, _)| !has_left && !self.slow.borrow().contains_key(index));
         let open = |(_, disk): &(u8, SlowDisk)| {
             Device::open(&self.handle, disk.inner())
                 .map_err(|error| CacheError::Open(disk.inner().info().name().to_owned(), error))
@@ -160,6 +163,7 @@ impl Engine {
     }
 
     pub(crate) fn stop(&self, end: End) {
+        self.is_closed.set(self.is_closed.get() || matches!(end, End::Close));
         self.end.get_or_init(|| end);
         self.changed.notify();
         self.queued.notify();
@@ -206,6 +210,13 @@ impl Engine {
         // A reactor that cannot take the message is awake already, or has stopped.
         let reactors = self.shared.reactors.lock().unwrap_or_else(PoisonError::into_inner);
         reactors.iter().for_each(|reactor| reactor.post(|_| {}).unwrap_or_default());
+        // The slow disks serve alone by now, so no host waits for this.
+        self.is_zeroing.set(state == State::Detached);
+        if self.is_zeroing.get()
+            && let Err(error) = self.fast.wipe(|| self.is_closed.get()).await
+        {
+            tracing::warn!(%error, "the disks of a detached cache still hold data: use `basaltd pool wipe`");
+        }
         self.state.replace(state);
         self.changed.notify();
     }
@@ -274,11 +285,6 @@ impl Engine {
         };
         if let Err(error) = self.store_label(None).await {
             return State::Lost(error);
-        }
-        if state == State::Detached
-            && let Err(error) = self.fast.wipe().await
-        {
-            tracing::warn!("cannot make the disks of a detached cache blank: {error}");
         }
         state
     }

@@ -64,6 +64,10 @@ pub(crate) struct Engine {
     permission: Cell<Permission>,
     /// Reason why all tasks are to end.
     end: OnceCell<End>,
+    /// True once the owner has closed the cache, even after another end. It stops the zeroing of its disks.
+    is_closed: Cell<bool>,
+    /// True while a detached cache zeroes its disks. It takes no slow disk any more.
+    is_zeroing: Cell<bool>,
     log: RefCell<Log>,
     /// Position below which no line is dirty.
     cleaned: Cell<u64>,

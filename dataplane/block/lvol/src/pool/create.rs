@@ -135,7 +135,7 @@ pub(super) fn same_blocks(disk: &DiskIo, pool: BlockSize) -> Result<(), MixedBlo
 /// Writes the members with [`Role::MemberInCreation`], then the lead. The import makes them full members.
 async fn write_pool(new: &NewPool, pool: PoolId, disks: &[PreparedDisk]) -> Result<(), CreateError> {
     for disk in disks.iter().filter(|disk| disk.wipe) {
-        disk.io.wipe().await?;
+        disk.io.remove_labels().await?;
     }
     for (index, disk) in (0..).zip(disks).skip(1) {
         let superblock = superblock_of(new.cluster, pool, disk, index, Role::MemberInCreation);

@@ -39,7 +39,7 @@ impl Pool {
             return Err(GrowError::VolatileCache);
         }
         if disk.wipe {
-            disk.io.wipe().await?;
+            disk.io.remove_labels().await?;
         }
         // Journal groups must stay valid with or without the new disk, so they must not depend on its cache.
         inner.shared.allow_unflushed_groups(false);

@@ -29,3 +29,4 @@ mod thin;
 mod tracked_pool;
 mod traffic;
 mod trash;
+mod wipe;

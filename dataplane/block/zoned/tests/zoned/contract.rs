@@ -109,6 +109,17 @@ fn overlapping_changes_of_one_group_apply_in_order() {
 }
 
 #[test]
+fn an_erase_zeroes_all_of_a_conventional_zone() {
+    run(1, async |handle| {
+        let disk = SimDisk::new(1, 4, 1024, BlockSize::B512);
+        disk.state().zones[3].special = Some(ZoneState::Conventional);
+        disk.state().zones[3].sectors = vec![Some([7; 512].into()); 1024 * 8];
+        erase(&handle, &disk, drop).await.unwrap();
+        assert!(disk.state().zones[3].sectors.iter().flatten().all(|sector| **sector == [0; 512]));
+    });
+}
+
+#[test]
 fn foreign_data_is_refused_until_it_is_erased() {
     run(1, async |handle| {
         for (special, sector) in [(None, 0), (None, 200), (Some(ZoneState::Conventional), 255)] {
@@ -117,7 +128,7 @@ fn foreign_data_is_refused_until_it_is_erased() {
             disk.state().zones[3].sectors = [vec![None; sector], vec![Some([7; 512].into())]].concat();
             assert_eq!(open(&handle, &disk).await.unwrap_err(), ZonedError::Foreign);
             assert_eq!(disk.state().written_bytes, 0);
-            erase(&handle, &disk).await.unwrap();
+            erase(&handle, &disk, drop).await.unwrap();
             open(&handle, &disk).await.unwrap();
         }
         let tiny = SimDisk::new(1, 5, 32, BlockSize::B512);
@@ -164,7 +175,7 @@ fn interrupted_erase_shows_no_older_state() {
         for commands in 3..6 {
             let disk = original.after_kill();
             disk.state().commands_left = commands;
-            erase(&handle, &disk).await.unwrap_err();
+            erase(&handle, &disk, drop).await.unwrap_err();
             assert!(matches!(
                 open(&handle, &disk.after_power_failure()).await,
                 Err(ZonedError::Damaged { .. })

@@ -96,7 +96,7 @@ fn erase_is_refused_if_a_read_only_zone_would_bring_old_data_back() {
     run(1, async |handle| {
         let disk = sample(&handle).await;
         disk.state().zones[0].special = Some(ZoneState::ReadOnly);
-        let outcome = erase(&handle, &disk).await;
+        let outcome = erase(&handle, &disk, drop).await;
         let bytes = Bytes::open(&handle, &*open(&handle, &disk).await.unwrap());
         assert!(bytes.read(0, 70 * BLOCK).await.unwrap() == sample_data(true), "an older state is back");
         assert!(matches!(outcome, Err(ZonedError::Unsuitable(_))));

@@ -11,7 +11,7 @@ use basalt_desired::{
 };
 use basalt_ids::{ClusterId, Generation, VolumeId};
 use basalt_lvol::layout::{Role, Superblock};
-use basalt_lvol::{DiskContent, ImportError, PoolDisk, VolumeStatus, examine, inspect, wipe};
+use basalt_lvol::{DiskContent, ImportError, PoolDisk, VolumeStatus, examine, inspect, remove_labels};
 use basalt_reactor::Handle;
 use basalt_replica::partial_id;
 
@@ -117,7 +117,7 @@ pub(super) fn blank(path: &str) -> Problem {
     Problem::new(Reason::DiskBlank, message)
 }
 
-/// Wipes the disks of the pool that `wanted` replaces. Any other content is left alone.
+/// Frees the disks of the pool that `wanted` replaces, for the new pool. Any other content is left alone.
 pub(super) async fn wipe_replaced(opening: &Opening<'_>, disks: &[PoolDisk]) -> Result<(), OpenError> {
     let &Opening { handle, opener, wanted, .. } = opening;
     let Some(Renewal::Replaces(former)) = wanted.renewal else { return Ok(()) };
@@ -152,8 +152,12 @@ pub(super) async fn wipe_replaced(opening: &Opening<'_>, disks: &[PoolDisk]) -> 
         return Err(OpenError::of(Problem::new(Reason::UnknownVolumes, message)));
     }
     for (disk, _) in own {
-        tracing::info!(disk = disk.name, pool = wanted.name, "wiping a disk of a pool that is replaced");
-        wipe(handle, disk).await.map_err(OpenError::of_fault)?;
+        tracing::info!(
+            disk = disk.name,
+            pool = wanted.name,
+            "reformatting a disk of a pool that is replaced"
+        );
+        remove_labels(handle, disk).await.map_err(OpenError::of_fault)?;
     }
     wipe_cache((handle, opener), wanted, former).await;
     Ok(())

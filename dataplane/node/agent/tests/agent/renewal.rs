@@ -9,7 +9,7 @@ use basalt_clock::SeededRandom;
 use basalt_desired::{Problem, Renewal, TrashedVolume};
 use basalt_device_mem::{Crashes, RecordingDevice};
 use basalt_ids::{Generation, PoolId, PurgeOrder};
-use basalt_lvol::{inspect, wipe};
+use basalt_lvol::{inspect, remove_labels};
 use basalt_reactor::Handle;
 
 use crate::node::{
@@ -205,7 +205,9 @@ fn an_interrupted_wipe_leaves_no_half_pool_and_is_finished_at_the_next_start() {
             let (id, images) = used_disks(&handle).await;
             let image = images[survivor].clone();
             let recorded = Arc::new(RecordingDevice::new(in_life(image.clone(), 1)));
-            wipe(&handle, &named("/old", &(Arc::clone(&recorded) as Arc<dyn BlockDevice>))).await.unwrap();
+            remove_labels(&handle, &named("/old", &(Arc::clone(&recorded) as Arc<dyn BlockDevice>)))
+                .await
+                .unwrap();
             let crashes = Crashes::new(recorded.recording(), image, BlockSize::B512, true);
             let mut crashes = if power_fails { crashes } else { crashes.of_process_ends() };
             let (mut random, mut seen) = (SeededRandom::new(1), std::collections::BTreeSet::new());

@@ -6,6 +6,7 @@ mod folders;
 pub(crate) mod identity;
 pub(crate) mod monitor;
 pub(crate) mod nvme;
+pub(crate) mod progress;
 pub(crate) mod spec;
 pub(crate) mod temperature;
 pub(crate) mod vacant;

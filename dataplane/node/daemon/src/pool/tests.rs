@@ -161,9 +161,20 @@ fn a_disk_is_wiped_only_when_what_is_lost_was_named() {
         assert!(words.ends_with(&format!("--destroy-pool {pool}")), "{words}");
     }
     assert_eq!(look().unwrap().pool, pool, "nothing was written");
-    assert!(wipe(None, Some(pool.0)).unwrap());
+    let scribble = || {
+        let file = std::fs::File::options().write(true).open(&path).unwrap();
+        let offset = file.metadata().unwrap().len() - (2 << 20);
+        std::os::unix::fs::FileExt::write_all_at(&file, b"secret", offset).unwrap();
+    };
+    let is_zero = || {
+        let bytes = std::fs::read(&path).unwrap();
+        bytes == vec![0; bytes.len()]
+    };
+    scribble();
+    assert!(wipe(None, Some(pool.0)).unwrap() && is_zero());
     assert!(look().is_err());
-    assert!(wipe(None, None).unwrap(), "a blank disk stays blank");
+    scribble();
+    assert!(wipe(None, None).unwrap() && is_zero(), "a disk without labels is zeroed too");
     // Somebody else's.
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[..4].copy_from_slice(b"XFSB");
@@ -171,8 +182,8 @@ fn a_disk_is_wiped_only_when_what_is_lost_was_named() {
     let words = wipe(Some(directory.path()), None).unwrap_err().to_string();
     assert!(words.contains("an XFS file system") && words.contains("--force"), "{words}");
     assert_eq!(std::fs::read(&path).unwrap(), bytes);
-    assert!(wipe(Some(&path), None).unwrap());
-    assert_eq!(&std::fs::read(&path).unwrap()[..4], &[0; 4]);
+    scribble();
+    assert!(wipe(Some(&path), None).unwrap() && is_zero());
 }
 
 #[test]

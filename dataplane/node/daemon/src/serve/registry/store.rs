@@ -21,6 +21,7 @@ use basalt_spdk_rpc::{Errno, Error};
 use uuid::Uuid;
 
 use super::{Backend, Device, failure, label};
+use crate::disks::progress;
 use crate::serve::resident::{Resident, run_task};
 
 /// Cluster id of stores. No other pool is imported: a write would bypass its mirror and its fence.
@@ -104,10 +105,13 @@ impl Store {
         Ok(Some((store, devices)))
     }
 
-    /// Destroys the closed store on a device.
+    /// Destroys the closed store on a device, and zeroes the device.
     pub(crate) fn wipe(reactor: &Remote, base: &Device) -> Result<(), Error> {
         let disk = disk_of(base);
-        let wiped = run_task(reactor, async move |handle| basalt_lvol::wipe(&handle, &disk).await);
+        let wiped = run_task(reactor, async move |handle| {
+            let report = |words: &str| tracing::info!(device = disk.name, "{words}");
+            basalt_lvol::wipe(&handle, &disk, progress::zeroing(disk.device.info().bytes(), report)).await
+        });
         wiped.map_err(failure)?.map_err(failure)
     }
 
