@@ -40,8 +40,16 @@ impl Files {
         Journal::format(&Disk::open(handle, device)?).await
     }
 
-    /// Opens a file system, also after a crash. The caller must be the device's only user. `clock` gives
-    /// modification times: usually [`SystemTime::now`].
+    /// Checks that a device holds a file system. Writes nothing, so another machine may be using it.
+    ///
+    /// # Errors
+    /// As [`Files::open`].
+    pub async fn probe(handle: &Handle, device: Arc<dyn BlockDevice>) -> Result<()> {
+        Journal::find(&Disk::open(handle, device)?).await.map(drop)
+    }
+
+    /// Opens a file system, also after a crash. The caller must be the device's only user, which a
+    /// [`crate::MountLock`] ensures. `clock` gives modification times: usually [`SystemTime::now`].
     ///
     /// # Errors
     /// [`FilesError::NotFormatted`], [`FilesError::Foreign`], [`FilesError::Damaged`] or the device's error.

@@ -203,7 +203,7 @@ impl Journal {
         Ok(())
     }
 
-    async fn find(disk: &Disk) -> Result<Self> {
+    pub(crate) async fn find(disk: &Disk) -> Result<Self> {
         let (superblock, stale_copy) = match (load(disk, 0).await, load(disk, BLOCK_BYTES).await) {
             (Err(error @ FilesError::Version(_)), _) | (_, Err(error @ FilesError::Version(_))) => {
                 return Err(error);

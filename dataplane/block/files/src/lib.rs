@@ -15,6 +15,7 @@ mod free_list;
 pub mod fuse;
 mod journal;
 mod lock;
+mod mount_lock;
 mod store;
 mod tree;
 
@@ -23,6 +24,7 @@ use std::time::SystemTime;
 pub use error::FilesError;
 pub use file::File;
 pub use files::Files;
+pub use mount_lock::{Holder, LockError, MountLock, Takeover};
 
 /// Unit of allocation.
 pub const BLOCK_BYTES: u64 = 4096;

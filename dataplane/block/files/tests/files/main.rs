@@ -5,6 +5,7 @@ mod calls;
 mod crashes;
 mod erratic;
 mod full;
+mod mount_lock;
 mod stored;
 #[path = "../../../lvol/tests/integration/support/mod.rs"]
 mod support;

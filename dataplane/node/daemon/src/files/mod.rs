@@ -1,5 +1,6 @@
 //! `basaltd files`: files without a kernel file system, on a disk or on a volume of a pool.
 
+mod holder;
 mod mount_point;
 mod storage;
 
@@ -11,7 +12,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, bail, ensure};
 use basalt_files::fuse::Server;
-use basalt_files::{Files, FilesError};
+use basalt_files::{Files, FilesError, Takeover};
 use basalt_lvol::PoolDisk;
 use basalt_reactor::{Handle, Lane};
 use clap::Subcommand;
@@ -50,6 +51,10 @@ pub(crate) enum Command {
         /// Admit other users, as far as the modes of the files allow
         #[arg(long)]
         allow_other: bool,
+        /// Take the disk from another machine that has not unmounted it. That machine must be off, or must never
+        /// reach the disk again
+        #[arg(long)]
+        take_over: bool,
     },
 }
 
@@ -60,11 +65,12 @@ pub(crate) fn run(command: Command) -> anyhow::Result<()> {
             let storage = Storage::create(&handle, disks, volume.as_deref().zip(size)).await?;
             format(&handle, &storage).await.and(storage.close().await)
         }),
-        Command::Mount { mut paths, volume, allow_other } => {
+        Command::Mount { mut paths, volume, allow_other, take_over } => {
+            let takeover = if take_over { Takeover::Allow } else { Takeover::Refuse };
             let folder = paths.pop().filter(|_| !paths.is_empty());
             let folder = folder.context("name a disk and a mount point: basaltd files mount DISK FOLDER")?;
             with_disks(&paths, async move |handle, disks| {
-                let storage = Storage::open(&handle, disks, volume.as_deref()).await?;
+                let storage = Storage::open(&handle, disks, volume.as_deref(), takeover).await?;
                 mount(&handle, &storage, &folder, allow_other).await.and(storage.close().await)
             })
         }
@@ -97,11 +103,8 @@ async fn mount(handle: &Handle, storage: &Storage, folder: &Path, allow_other: b
     let PoolDisk { name, device } = storage.disk.clone();
     // A path such as `.` would lead to the folder below the mount. A dead mount may fail the first call.
     let folder = &folder.canonicalize().or_else(|_| std::path::absolute(folder))?;
-    let files = match Files::open(handle, device, SystemTime::now).await {
-        Err(FilesError::NotFormatted) => bail!("{name} is blank: run `basaltd files format` first"),
-        Err(FilesError::Foreign) => bail!("{name} holds {}", storage.content(handle).await?),
-        opened => opened.with_context(|| format!("cannot open the files on {name}"))?,
-    };
+    let opened = Files::open(handle, device, SystemTime::now).await;
+    let files = opened.with_context(|| format!("cannot open the files on {name}"))?;
     let served = serve(handle, &files, folder, allow_other).await;
     let closed = files.close().await.with_context(|| format!("cannot write the last changes to {name}"));
     closed.and(served).and(mount_point::unmount_if_dead(folder))
