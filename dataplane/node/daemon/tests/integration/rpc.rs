@@ -231,6 +231,27 @@ fn a_store_loses_no_acknowledged_write_or_snapshot_to_sigkill() {
     }
 }
 
+/// Flips a bit in the block of the store's file that is full of `byte`.
+fn rot(folder: &Path, byte: u8) {
+    let page = fs::read(folder.join("disk")).unwrap().chunks(4096).position(|page| page == [byte; 4096]);
+    let disk = fs::File::options().write(true).open(folder.join("disk")).unwrap();
+    disk.write_all_at(&[byte ^ 1], page.unwrap() as u64 * 4096).unwrap();
+}
+
+#[test]
+fn a_store_serves_no_rot_and_its_free_clusters_can_be_used() {
+    let folder = tempfile::tempdir().unwrap();
+    let daemon = Daemon::with_store(folder.path());
+    let session = daemon.connect(&["s/v"]);
+    session.write(1, 0, &[0x5a; 4096]).unwrap();
+    rot(folder.path(), 0x5a);
+    assert!(session.read(1, 0, 1).is_err());
+    daemon.call("bdev_malloc_create", json!({ "name": "M", "num_blocks": 16384, "block_size": 4096 }));
+    daemon.call("bdev_lvol_create_lvstore", json!({ "bdev_name": "M", "lvs_name": "m" }));
+    let free = daemon.call("bdev_lvol_get_lvstores", json!({ "lvs_name": "m" }))[0]["free_clusters"].take();
+    daemon.call("bdev_lvol_create", json!({ "lvs_name": "m", "lvol_name": "all", "size_in_mib": free }));
+}
+
 #[test]
 fn a_limit_follows_its_namespace_or_is_refused() {
     let folder = tempfile::tempdir().unwrap();
@@ -319,6 +340,11 @@ fn the_golden_store_opens_and_a_refused_deletion_leaves_it_served() {
         }
         for (nsid, byte) in (1..).zip([2, 1, 1, 1]) {
             assert!(session.read(nsid, 0, 1).unwrap() == [byte; 4096], "{nsid}");
+        }
+        if !is_read_only {
+            session.write(1, 1, &[0x5a; 4096]).unwrap();
+            rot(folder.path(), 0x5a);
+            assert!(session.read(1, 1, 1).is_err(), "an old volume has gained checksums");
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::serve::resident::{Resident, run_task};
 
 /// Cluster id of stores. No other pool is imported: a write would bypass its mirror and its fence.
 const CLUSTER: ClusterId = ClusterId(Uuid::from_bytes(*b"basaltd serve\0\0\0"));
-/// Empty volume whose label is the name of a store that was renamed.
+/// Empty volume whose label is the name of a store. A store of an earlier release has it only after a rename.
 const NAME_VOLUME: VolumeId = VolumeId(Uuid::from_bytes(*b"name of store\0\0\0"));
 const GENERATION: Generation = Generation(1);
 /// Interval at which a pool reclaims space, and retries a failed write of metadata.
@@ -70,8 +70,11 @@ impl Store {
             examine(&handle, &disk).await?;
             let disks = vec![NewPoolDisk { disk, overwrite_foreign_data }];
             let (revision, layout) = (Revision::default(), DiskLayout::Striped);
+            let name_volume = name_volume(&name);
             let new = NewPool { cluster: CLUSTER, name, revision, extent_bytes, layout, disks };
             let pool = Pool::create(&handle, new).await?;
+            // The first volume brings the table of checksums, so the free space is right from the start.
+            pool.create_volume(name_volume).await?;
             Ok(Self::start(&handle, pool, device).await)
         });
         let store = created.flatten().map_err(failure)?;
@@ -88,6 +91,7 @@ impl Store {
             }
             let pool = Pool::import(&handle, CLUSTER, vec![disk]).await?;
             let volumes = recover(&pool).await;
+            add_checksums(&pool).await;
             Ok(Some((Self::start(&handle, pool, device).await, volumes)))
         });
         let Some((store, volumes)) = opened.flatten().map_err(failure)? else { return Ok(None) };
@@ -133,7 +137,11 @@ impl Store {
     /// Mapped space of each volume in extents, shared or not.
     pub(crate) fn allocated(&self) -> Result<BTreeMap<VolumeId, u64>, Error> {
         let (all, extent) = self.run(async |pool| Ok((pool.allocated(), pool.extent_bytes())))?;
-        Ok(all.into_iter().map(|(id, bytes)| (id, bytes.div_ceil(extent))).collect())
+        Ok(all
+            .into_iter()
+            .filter(|(id, _)| *id != NAME_VOLUME)
+            .map(|(id, bytes)| (id, bytes.div_ceil(extent)))
+            .collect())
     }
 
     pub(crate) fn grow(&self) -> Result<(), Error> {
@@ -141,7 +149,8 @@ impl Store {
     }
 
     pub(crate) fn rename(&mut self, name: &str) -> Result<(), Error> {
-        let new = new_volume(NAME_VOLUME, NAME_VOLUME.0, name.to_owned(), 4096, true);
+        // An old store that is full may have no room for checksums.
+        let new = NewVolume { checksums: false, ..name_volume(name) };
         self.run(async move |pool| match pool.volume(NAME_VOLUME) {
             Some(_) => pool.rename(NAME_VOLUME, &new.name).await,
             None => pool.create_volume(new).await.map(drop),
@@ -340,6 +349,17 @@ async fn recover(pool: &Pool) -> Vec<(VolumeRecord, Arc<LogicalVolume>)> {
     volumes
 }
 
+/// Gives checksums to the volumes that an earlier release has made. Each block gets one when it is written.
+async fn add_checksums(pool: &Pool) {
+    for (id, status) in pool.volumes() {
+        if matches!(status, VolumeStatus::Ready(record, _) if !record.checksums)
+            && let Err(error) = pool.enable_checksums(id).await
+        {
+            return tracing::warn!(store = pool.name(), %error, "the older volumes of a store have no checksums");
+        }
+    }
+}
+
 /// Clones a volume through a temporary snapshot.
 async fn clone_volume(pool: &Pool, id: VolumeId, new: NewVolume) -> Result<Arc<LogicalVolume>, VolumeError> {
     let temporary = pool.snapshot(id, new_snapshot(Uuid::new_v4(), String::new())).await?.id();
@@ -372,18 +392,11 @@ fn whole_extents(pool: &Pool, bytes: u64) -> Result<u64, VolumeError> {
 
 fn new_volume(id: VolumeId, uuid: Uuid, name: String, size: u64, thin: bool) -> NewVolume {
     let (generation, epoch, identity) = (GENERATION, Epoch::default(), identity(id, uuid));
-    NewVolume {
-        id,
-        generation,
-        epoch,
-        name,
-        identity,
-        size,
-        thin,
-        hidden: false,
-        checksums: false,
-        key: None,
-    }
+    NewVolume { id, generation, epoch, name, identity, size, thin, hidden: false, checksums: true, key: None }
+}
+
+fn name_volume(name: &str) -> NewVolume {
+    new_volume(NAME_VOLUME, NAME_VOLUME.0, name.to_owned(), 4096, true)
 }
 
 fn new_snapshot(uuid: Uuid, name: String) -> NewSnapshot {

@@ -102,7 +102,7 @@ fn get(registry: &mut Registry, params: Params) -> Answer {
             "name": store.name,
             "base_bdev": store.base,
             "total_data_clusters": usage.capacity / usage.extent,
-            "free_clusters": usage.capacity.saturating_sub(usage.used + usage.reserved) / usage.extent,
+            "free_clusters": usage.capacity.saturating_sub(usage.used + usage.reserved + usage.checksums) / usage.extent,
             "block_size": registry.devices.get(&store.base)?.info().block_size().bytes(),
             "cluster_size": usage.extent,
         }))
