@@ -17,6 +17,9 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_millis(5);
 /// Weight of an I/O queue. A connection that is none, or not yet, counts one.
 const IO_QUEUE_WEIGHT: usize = 16;
 
+/// Decides whether a new connection is kept, from its local and its peer's address. It must not block.
+pub type PeerCheck = fn(local: SocketAddr, peer: SocketAddr) -> bool;
+
 /// One reactor's handle of a listener, which other reactors may share.
 #[derive(Debug)]
 pub struct Acceptor {
@@ -36,12 +39,19 @@ pub struct SharedListener {
 }
 
 impl Acceptor {
-    /// Listens on `bind`, for a reactor that publishes its load in `load`.
+    /// Listens on `bind`, for a reactor that publishes its load in `load`. Every reactor closes the connections
+    /// that `check` refuses.
     ///
     /// # Errors
     /// The cause.
-    pub fn listen(handle: &Handle, bind: SocketAddr, load: &ReactorLoad) -> Result<Self, SocketError> {
-        Ok(Self::new(handle, handle.listen(bind)?, Arc::default(), load))
+    pub fn listen(
+        handle: &Handle,
+        bind: SocketAddr,
+        check: Option<PeerCheck>,
+        load: &ReactorLoad,
+    ) -> Result<Self, SocketError> {
+        let group = Arc::new(ListenerGroup { reactors: Mutex::default(), check });
+        Ok(Self::new(handle, handle.listen(bind)?, group, load))
     }
 
     /// Accepts from the listener of another reactor too.
@@ -93,7 +103,15 @@ impl Acceptor {
             // Taken by the other reactor, or left too long.
             Some(_) | None => self.left_until = None,
         }
-        self.listener.accept()
+        let (accepted, check) = (self.listener.accept()?, self.group.check);
+        if let Some((socket, check)) = accepted.as_ref().zip(check)
+            && !check(socket.local_address()?, socket.peer_address()?)
+        {
+            // Further connections may be waiting.
+            self.handle.wake_at(now);
+            return Ok(None);
+        }
+        Ok(accepted)
     }
 }
 
@@ -124,11 +142,14 @@ impl ReactorLoad {
 
 /// Reactors that accept from one listener.
 #[derive(Debug, Default)]
-struct ListenerGroup(Mutex<Vec<(ReactorLoad, Remote)>>);
+struct ListenerGroup {
+    reactors: Mutex<Vec<(ReactorLoad, Remote)>>,
+    check: Option<PeerCheck>,
+}
 
 impl ListenerGroup {
     fn reactors(&self) -> MutexGuard<'_, Vec<(ReactorLoad, Remote)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reactors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a reactor.

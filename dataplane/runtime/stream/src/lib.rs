@@ -13,7 +13,7 @@ mod receive_memory;
 mod send_queue;
 mod wire;
 
-pub use acceptor::{ACCEPTS_PER_TURN, Acceptor, ReactorLoad, SharedListener};
+pub use acceptor::{ACCEPTS_PER_TURN, Acceptor, PeerCheck, ReactorLoad, SharedListener};
 pub use admission::{Admission, ConnectionLimits, Permit};
 pub use mailbox::{Mailbox, wake};
 pub use mux::{AnySocket, Backlog, Greeting, Stream, Traffic, connect_shared};

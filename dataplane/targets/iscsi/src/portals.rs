@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_reactor::{Handle, Remote, SocketError};
-use basalt_stream::{ConnectionLimits, Mailbox, SharedListener, wake};
+use basalt_stream::{ConnectionLimits, Mailbox, PeerCheck, SharedListener, wake};
 
 use crate::targets::Targets;
 use crate::worker::Worker;
@@ -73,8 +73,21 @@ impl Portals {
     /// # Errors
     /// The reason why the address cannot be bound.
     pub fn listen(&self, bind: SocketAddr, advertise: Option<SocketAddr>) -> Result<SocketAddr, SocketError> {
+        self.listen_checked(bind, advertise, None)
+    }
+
+    /// Listens like [`Portals::listen`]. A new listener closes the connections that `check` refuses.
+    ///
+    /// # Errors
+    /// As [`Portals::listen`].
+    pub fn listen_checked(
+        &self,
+        bind: SocketAddr,
+        advertise: Option<SocketAddr>,
+        check: Option<PeerCheck>,
+    ) -> Result<SocketAddr, SocketError> {
         let known = self.bound.borrow().get(&bind).copied();
-        let bound = known.map_or_else(|| self.open(bind), Ok)?;
+        let bound = known.map_or_else(|| self.open(bind, check), Ok)?;
         let mut told = advertise.unwrap_or(bound);
         if told.port() == 0 {
             told.set_port(bound.port());
@@ -91,8 +104,8 @@ impl Portals {
         self.tell_siblings(|| Some(WorkerMessage::Unlisten(bound)));
     }
 
-    fn open(&self, bind: SocketAddr) -> Result<SocketAddr, SocketError> {
-        let bound = self.worker.borrow_mut().listen(bind)?;
+    fn open(&self, bind: SocketAddr, check: Option<PeerCheck>) -> Result<SocketAddr, SocketError> {
+        let bound = self.worker.borrow_mut().listen(bind, check)?;
         self.bound.borrow_mut().insert(bind, bound);
         self.tell_siblings(|| {
             let shared = self.worker.borrow().share(bound);

@@ -11,7 +11,7 @@ use basalt_dma::BufferPool;
 use basalt_reactor::{Handle, Progress, ReadyList, Socket, SocketError};
 use basalt_scsi::Engine;
 use basalt_stream::{
-    ACCEPTS_PER_TURN, Acceptor, Admission, Permit, ReactorLoad, ReceiveMemory, SharedListener,
+    ACCEPTS_PER_TURN, Acceptor, Admission, PeerCheck, Permit, ReactorLoad, ReceiveMemory, SharedListener,
 };
 use slab::Slab;
 
@@ -102,8 +102,12 @@ impl Worker {
         }
     }
 
-    pub(crate) fn listen(&mut self, bind: SocketAddr) -> Result<SocketAddr, SocketError> {
-        let acceptor = Acceptor::listen(&self.handle, bind, &self.load)?;
+    pub(crate) fn listen(
+        &mut self,
+        bind: SocketAddr,
+        check: Option<PeerCheck>,
+    ) -> Result<SocketAddr, SocketError> {
+        let acceptor = Acceptor::listen(&self.handle, bind, check, &self.load)?;
         let bound = acceptor.local_address()?;
         self.listeners.insert(bound, acceptor);
         Ok(bound)

@@ -11,7 +11,7 @@ has_disk() {
 
 modprobe -a nvme nvme-tcp
 eventually 60 "the SSD has a namespace" has_disk serial "basalt-ssd *"
-basaltd serve --no-pin --listen 127.0.0.1:4420 --nqn $NQN --device "file,path=$disk" >/run/basaltd.log 2>&1 &
+basaltd serve --no-pin --allow-any-host --listen 127.0.0.1:4420 --nqn $NQN --device "file,path=$disk" >/run/basaltd.log 2>&1 &
 daemon=$!
 trap 'cat /run/basaltd.log' EXIT
 eventually 120 "basaltd is ready" grep -qsx ready /run/basaltd.log

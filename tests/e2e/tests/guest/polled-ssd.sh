@@ -34,7 +34,7 @@ disk=${disk##*/}
 
 step "basaltd on /dev/$disk"
 chmod +x /run/job/basaltd
-/run/job/basaltd serve --cores 1 --polling busy --listen 127.0.0.1:4420 --nqn $NQN --device "file,path=/dev/$disk" \
+/run/job/basaltd serve --cores 1 --allow-any-host --polling busy --listen 127.0.0.1:4420 --nqn $NQN --device "file,path=/dev/$disk" \
     >/run/basaltd.log 2>&1 &
 daemon=$!
 eventually 30 "basaltd is ready" is_ready || fail "basaltd does not start"

@@ -4,7 +4,7 @@ MODULE=/run/job/vfio.ko
 # Words that permit a machine without an IOMMU.
 flags=() option=
 NQN=nqn.2026-01.storage.basalt:vfio
-serve=(basaltd serve --cores "0,1" --no-pin --listen "$ADDRESS:$PORT" --nqn "$NQN")
+serve=(basaltd serve --cores "0,1" --allow-any-host --no-pin --listen "$ADDRESS:$PORT" --nqn "$NQN")
 start() {
     : >/run/basaltd.log
     "${serve[@]}" --device "nvme,pci=00:11.0$option" --device "nvme,serial=TWO,nsid=2$option" >>/run/basaltd.log 2>&1 &

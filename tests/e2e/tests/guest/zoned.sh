@@ -42,7 +42,7 @@ serves() {
     NQN=$ALONE connect --nr-io-queues=2
 }
 ALONE=nqn.2026-01.storage.basalt:zoned
-serve=(basaltd serve --cores "0,1" --no-pin --listen "$ADDRESS:$PORT" --nqn "$ALONE" --device)
+serve=(basaltd serve --cores "0,1" --allow-any-host --no-pin --listen "$ADDRESS:$PORT" --nqn "$ALONE" --device)
 
 modprobe -a vfio_iommu_type1 vfio-pci
 namespace raw ZNS 1

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use basalt_iscsi::{Access, Chap, Credential, InitiatorRule, Initiators, Iqn};
 
+use super::local_users::LocalUsers;
 use super::targets::exports::Export;
 use super::targets::iscsi::Iscsi;
 
@@ -26,7 +27,7 @@ pub(super) struct Options {
         value_delimiter = ',',
         requires = "iqn"
     )]
-    portals: Vec<SocketAddr>,
+    pub(super) portals: Vec<SocketAddr>,
     /// Name of the iSCSI target; the first --device is its LUN 0
     #[arg(long, env = "BASALT_IQN", requires = "portals")]
     pub(super) iqn: Option<Iqn>,
@@ -39,7 +40,7 @@ pub(super) struct Options {
         requires = "portals"
     )]
     iscsi_advertise: Vec<SocketAddr>,
-    /// An initiator that may log in; repeat for more. On loopback anybody may if none is named
+    /// An initiator that may log in; repeat for more. On loopback any name will do if none is given
     #[arg(
         long = "allow-initiator",
         value_name = "IQN",
@@ -99,11 +100,12 @@ impl Options {
     pub(super) fn listen(
         &self,
         access: Access,
+        users: LocalUsers,
         disks: &[Arc<Export>],
         iscsi: &mut Iscsi,
     ) -> anyhow::Result<Vec<SocketAddr>> {
         let Some(name) = &self.iqn else { return Ok(Vec::new()) };
-        let bound = iscsi.adopt(name, access, disks, &self.portals, &self.iscsi_advertise)?;
+        let bound = iscsi.adopt(name, access, users, disks, &self.portals, &self.iscsi_advertise)?;
         bound.iter().for_each(|address| tracing::info!(%address, iqn = %name, "serving iSCSI"));
         let chosen = bound.into_iter().zip(&self.portals).filter(|(_, asked)| asked.port() == 0);
         Ok(chosen.map(|(bound, _)| bound).collect())

@@ -11,6 +11,7 @@ use basalt_nvmf_tcp::{TcpTarget, TcpTargetControl, TcpTargetOptions};
 use basalt_nvmf_transport::{Endpoint, TransportKind};
 use basalt_reactor::{Handle, Remote};
 
+use super::local_users::LocalUsers;
 use super::resident::Resident;
 
 /// Pairs each address to listen on with the one that hosts are told.
@@ -75,11 +76,16 @@ impl Listeners {
     }
 
     /// Listens, unless another user does already. Returns the address with the port that was bound.
-    pub(super) fn acquire(&mut self, listener: ListenerAddress) -> anyhow::Result<Endpoint> {
+    pub(super) fn acquire(
+        &mut self,
+        listener: ListenerAddress,
+        users: LocalUsers,
+    ) -> anyhow::Result<Endpoint> {
         let mut bound = Endpoint { transport: listener.transport(), address: listener.bind() };
         if !self.users.contains_key(&bound) {
-            bound.address =
-                self.transports.with(move |transports, handle| transports.listen(handle, &listener))??;
+            bound.address = self
+                .transports
+                .with(move |transports, handle| transports.listen(handle, &listener, users))??;
         }
         *self.users.entry(bound).or_default() += 1;
         Ok(bound)
@@ -105,7 +111,12 @@ impl Listeners {
 }
 
 impl Transports {
-    fn listen(&mut self, handle: &Handle, listener: &ListenerAddress) -> anyhow::Result<SocketAddr> {
+    fn listen(
+        &mut self,
+        handle: &Handle,
+        listener: &ListenerAddress,
+        users: LocalUsers,
+    ) -> anyhow::Result<SocketAddr> {
         if listener.transport() == TransportKind::Rdma {
             let remotes: Vec<_> = self.siblings.iter().map(|sibling| sibling.remote().clone()).collect();
             let rdma = self.rdma.get_or_insert_with(|| {
@@ -114,7 +125,7 @@ impl Transports {
             let bound = rdma.listen(listener.clone());
             return bound.with_context(|| format!("cannot listen on rdma://{}", listener.bind()));
         }
-        let address = self.tcp.listen(listener.clone())?;
+        let address = self.tcp.listen_checked(listener.clone(), users.check(listener.bind()))?;
         for sibling in &self.siblings {
             sibling.accept_from(self.tcp.share(address)?, listener.clone().with_bound(address))?;
         }

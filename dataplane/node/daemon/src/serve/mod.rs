@@ -7,6 +7,7 @@ mod growth;
 mod host_files;
 mod iscsi;
 mod listeners;
+mod local_users;
 mod lun_file;
 mod registry;
 mod reservation_files;
@@ -25,7 +26,7 @@ use std::time::Duration;
 use anyhow::Context;
 use basalt_nvmf_rdma::RdmaMeter;
 use basalt_nvmf_target::{AllowedHosts, Hosts, ReservationStore, SubsystemConfig, Target};
-use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn};
+use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn, TransportKind};
 use basalt_reactor::real::SocketEngine;
 use basalt_reactor::{ReactorOptions, Remote};
 use basalt_telemetry::{Exporter, ExporterConfig, Readiness};
@@ -34,6 +35,7 @@ use self::disks::{Disk, Disks};
 use self::growth::Growth;
 use self::host_files::HostFiles;
 use self::listeners::Listeners;
+use self::local_users::LocalUsers;
 use self::lun_file::LunFile;
 use self::reservation_files::ReservationFiles;
 use self::targets::Targets;
@@ -122,7 +124,7 @@ pub(crate) struct Options {
     /// Do not pin reactors to their cores
     #[arg(long)]
     no_pin: bool,
-    /// A host that may connect; repeat for more. On loopback anybody may if none is named
+    /// A host that may connect; repeat for more. On loopback any name will do if none is given
     #[arg(long = "allow-host", value_name = "NQN", value_parser = nqn, conflicts_with = "allow_any_host")]
     allowed: Vec<Nqn>,
     /// File with the NQN and the DH-HMAC-CHAP secrets of a host that may connect once it has authenticated;
@@ -139,6 +141,10 @@ pub(crate) struct Options {
     /// Let every host connect, and every iSCSI initiator log in
     #[arg(long)]
     allow_any_host: bool,
+    /// Let other users of this machine connect over loopback without a secret. Otherwise only root and the
+    /// daemon's user may
+    #[arg(long)]
+    allow_other_users: bool,
     /// Durability of the writes of NVMe-oF hosts and iSCSI initiators
     #[arg(long, env = "BASALT_WRITE_CACHE", value_enum, ignore_case = true, default_value = "WriteThrough")]
     write_cache: WriteCache,
@@ -172,14 +178,30 @@ impl Options {
         if !self.allowed.is_empty() || files.hosts().next().is_some() {
             return Ok(self.allowed.iter().chain(files.hosts()).cloned().collect());
         }
-        if let Some(listen) = self.listen.iter().find(|listen| !listen.address.ip().is_loopback()) {
+        let is_local =
+            |listen: &&Endpoint| listen.transport == TransportKind::Tcp && listen.address.ip().is_loopback();
+        if let Some(listen) = self.listen.iter().find(|listen| !is_local(listen)) {
             anyhow::ensure!(
                 self.allow_any_host,
-                "{listen} is not a loopback address: name the hosts that may connect with --allow-host NQN, or say \
-                 --allow-any-host"
+                "{listen} is not a loopback address of TCP: name the hosts that may connect with --allow-host NQN, \
+                 or say --allow-any-host"
             );
         }
         Ok(AllowedHosts::Any)
+    }
+
+    /// Users who may connect to the loopback listeners of NVMe, and to those of iSCSI.
+    fn local_users(&self, files: &HostFiles) -> anyhow::Result<[LocalUsers; 2]> {
+        let has_secret = |host| files.hosts().any(|known| known == host);
+        let authenticates =
+            [files.hosts().next().is_some() && self.allowed.iter().all(has_secret), !self.iscsi.lacks_chap()];
+        let is_asked = self.allow_other_users || self.allow_any_host;
+        let [nvme, iscsi] =
+            authenticates.map(|it| if it || is_asked { LocalUsers::All } else { LocalUsers::Own });
+        let mut over_tcp = self.listen.iter().filter(|listen| listen.transport == TransportKind::Tcp);
+        over_tcp.try_for_each(|listen| nvme.probe(listen.address))?;
+        self.iscsi.portals.iter().try_for_each(|portal| iscsi.probe(*portal))?;
+        Ok([nvme, iscsi])
     }
 
     /// Name from which the identities of devices follow: the NQN, or else the IQN, or else the first socket.
@@ -225,6 +247,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let addresses = listeners::addresses(&options.listen, &options.advertise)?;
     let host_files = HostFiles::read(&options.dhchap, &options.tls_psk)?;
     let (allowed, meters) = (options.allowed_hosts(&host_files)?, Meters::default());
+    let [nvme_users, iscsi_users] = options.local_users(&host_files)?;
     let (access, opener) = (iscsi_access(options)?, options.opener(&meters)?);
     let target = nvme_target(options, &opener, allowed.clone())?;
     let shards = xdp::attach(options)?;
@@ -251,7 +274,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         (told.recv().context("the reactor ended while it started")?, reactors.remotes());
     let (disks, rdma) = (open_disks(options, &opener, &target, &remotes[0])?, RdmaMeter::default());
     let mut listeners = Listeners::start(&remotes[0], siblings, Arc::clone(&target), rdma.clone())?;
-    let bound = addresses.into_iter().map(|address| listeners.acquire(address));
+    let bound = addresses.into_iter().map(|address| listeners.acquire(address, nvme_users));
     let (bound, controls) = (bound.collect::<anyhow::Result<Vec<_>>>()?, listeners.controls().to_vec());
     xdp::start(shards, &controls)?;
     let entered = runtime.enter();
@@ -268,7 +291,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         targets.nvmf.adopt(nqn, allowed, &exports, &bound)?;
     }
     let lun_file = vhost::listen(options, &exports, &opener, &mut targets.vhost)?;
-    let portals = options.iscsi.listen(access, &exports, &mut targets.iscsi)?;
+    let portals = options.iscsi.listen(access, iscsi_users, &exports, &mut targets.iscsi)?;
     // A device that no flag serves is free for calls.
     drop(exports);
     let iscsi = Some(Arc::clone(&targets.iscsi.targets));

@@ -1,8 +1,8 @@
 //! Devices and stores of `basaltd serve` as a client of JSON-RPC sees them.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
-use std::net::{SocketAddr, TcpListener};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -117,6 +117,41 @@ fn the_socket_is_private_bounded_and_removed_at_the_end() {
     request(&daemon.socket, "spdk_kill_instance", json!({ "sig_name": "SIGTERM" }));
     assert!(daemon.child.wait().unwrap().success() && !daemon.socket.exists());
     assert_eq!(fs::read_to_string(folder.path().join("log")).unwrap().matches("small_pool_count").count(), 1);
+}
+
+/// Returns whether a user gets an NVMe session, and an answer to an iSCSI login.
+fn admits(user: u32, [address, portal]: [SocketAddr; 2]) -> [bool; 2] {
+    let attempt = std::thread::spawn(move || {
+        rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(user)).unwrap();
+        let host = HostOptions::new(Nqn::new(NQN).unwrap(), Nqn::new(NQN).unwrap(), HostId([1; 16]));
+        let session = Session::connect(&TcpHostOptions { address, host, digests: Default::default() });
+        let (mut stream, mut header) = (TcpStream::connect(portal).unwrap(), [0; 48]);
+        header[..2].copy_from_slice(&[0x43, 0x87]);
+        [session.is_ok(), stream.write_all(&header).and_then(|()| stream.read_exact(&mut header)).is_ok()]
+    });
+    attempt.join().unwrap()
+}
+
+#[test]
+fn loopback_admits_another_user_only_when_asked() {
+    if !rustix::process::geteuid().is_root() {
+        return eprintln!("skipped: only root can connect as another user");
+    }
+    let named = format!("--allow-host={NQN}");
+    for (flag, is_asked) in
+        [("--cores=0", false), (&named, false), ("--allow-other-users", true), ("--allow-any-host", true)]
+    {
+        let folder = tempfile::tempdir().unwrap();
+        let at =
+            [(); 2].map(|()| TcpListener::bind("127.0.0.66:0").unwrap()).map(|it| it.local_addr().unwrap());
+        let flags = format!(
+            "--listen={} --nqn={NQN} --iscsi={} --iqn=iqn.2026-01.example:a --device=null {flag}",
+            at[0], at[1]
+        );
+        let _daemon = Daemon::start(folder.path(), &Vec::from_iter(flags.split(' '))).unwrap();
+        assert_eq!(admits(65534, at), [is_asked; 2], "{flag}");
+        assert_eq!(admits(0, at), [true; 2], "{flag}");
+    }
 }
 
 #[test]

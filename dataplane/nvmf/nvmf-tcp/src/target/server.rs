@@ -9,7 +9,7 @@ use std::task::Wake;
 
 use basalt_nvmf_target::{ListenerAddress, Target};
 use basalt_reactor::{Handle, PollerId, PostError, Remote, SocketError};
-use basalt_stream::{Mailbox, SharedListener, wake};
+use basalt_stream::{Mailbox, PeerCheck, SharedListener, wake};
 
 use super::options::TcpTargetOptions;
 use super::socket::UserListener;
@@ -96,7 +96,19 @@ impl TcpTarget {
     /// # Errors
     /// [`ListenError::Bind`].
     pub fn listen(&self, address: ListenerAddress) -> Result<SocketAddr, ListenError> {
-        self.worker.borrow_mut().listen(address)
+        self.listen_checked(address, None)
+    }
+
+    /// Listens like [`TcpTarget::listen`], and closes the connections that `check` refuses.
+    ///
+    /// # Errors
+    /// As [`TcpTarget::listen`].
+    pub fn listen_checked(
+        &self,
+        address: ListenerAddress,
+        check: Option<PeerCheck>,
+    ) -> Result<SocketAddr, ListenError> {
+        self.worker.borrow_mut().listen(address, check)
     }
 
     /// Handle of the listener that is bound to `bound`, for [`TcpTargetControl::accept_from`] of another

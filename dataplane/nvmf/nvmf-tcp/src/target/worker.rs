@@ -13,8 +13,8 @@ use basalt_nvmf_engine::{HostEvent, HostLog, NamespaceChannels, QueuePair};
 use basalt_nvmf_target::{ListenerAddress, Queue, Target};
 use basalt_reactor::{Handle, Progress, ReadyList, SocketError};
 use basalt_stream::{
-    ACCEPTS_PER_TURN, Acceptor, Admission, AnySocket, Backlog, ConnectionLimits, Permit, ReactorLoad,
-    ReceiveMemory, SharedListener,
+    ACCEPTS_PER_TURN, Acceptor, Admission, AnySocket, Backlog, ConnectionLimits, PeerCheck, Permit,
+    ReactorLoad, ReceiveMemory, SharedListener,
 };
 use basalt_tls::{Failure, TlsError, TlsWire};
 use slab::Slab;
@@ -130,10 +130,14 @@ impl Worker {
         }
     }
 
-    pub(super) fn listen(&mut self, address: ListenerAddress) -> Result<SocketAddr, ListenError> {
+    pub(super) fn listen(
+        &mut self,
+        address: ListenerAddress,
+        check: Option<PeerCheck>,
+    ) -> Result<SocketAddr, ListenError> {
         let bind = address.bind();
         let failed = |source| ListenError::Bind { address: bind, source };
-        let acceptor = Acceptor::listen(&self.handle, bind, &self.load).map_err(failed)?;
+        let acceptor = Acceptor::listen(&self.handle, bind, check, &self.load).map_err(failed)?;
         let bound = acceptor.local_address().map_err(failed)?;
         let address = address.with_bound(bound);
         self.target.add_listener(address.clone());
@@ -272,7 +276,7 @@ impl Worker {
         for message in self.messages.take() {
             // The thread that asked may be gone; then no one wants the answer.
             let answered = match message {
-                WorkerMessage::Listen(address, report) => report.send(self.listen(address)).is_ok(),
+                WorkerMessage::Listen(address, report) => report.send(self.listen(address, None)).is_ok(),
                 WorkerMessage::Stats(report) => report.send(self.stats()).is_ok(),
                 WorkerMessage::AcceptFrom(shared, address) => {
                     self.accept_from(shared, address);

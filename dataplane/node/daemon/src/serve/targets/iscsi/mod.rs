@@ -21,6 +21,7 @@ use self::nodes::Node;
 use self::portals::{PortalGroup, Sockets};
 use super::exports::Export;
 use super::{DONE, Result, invalid, tune};
+use crate::serve::local_users::LocalUsers;
 use crate::serve::registry::{Method, Registry};
 
 pub(super) const METHODS: [&[Method]; 5] =
@@ -76,6 +77,7 @@ impl Iscsi {
         &mut self,
         name: &Iqn,
         access: Access,
+        users: LocalUsers,
         disks: &[Arc<Export>],
         binds: &[SocketAddr],
         advertised: &[SocketAddr],
@@ -84,7 +86,7 @@ impl Iscsi {
         let units = disks.iter().map(|disk| Arc::clone(&disk.unit)).collect();
         let config = TargetConfig { name: name.clone(), disks: units, portal_group: FLAGS_GROUP };
         let target = self.targets.add(config, access.clone())?;
-        let bound = self.sockets.listen(binds, advertised)?;
+        let bound = self.sockets.listen(binds, advertised, users)?;
         let (names, netmasks) = (vec![(None, true)], vec![Netmask::Any]);
         let grant = Grant { group: FLAGS_GROUP, portals: bound.clone(), names, netmasks };
         let auth = Auth { is_required: access.chap.is_some(), ..Auth::default() };

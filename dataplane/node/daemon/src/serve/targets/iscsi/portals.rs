@@ -10,6 +10,7 @@ use basalt_spdk_rpc::Params;
 use serde_json::{Value, json};
 
 use super::{group_exists, no_group};
+use crate::serve::local_users::LocalUsers;
 use crate::serve::registry::{Method, Registry, failure};
 use crate::serve::resident::{Resident, on_reactor};
 use crate::serve::targets::{DONE, Result, invalid, made_by_flags, objects, socket_address};
@@ -47,12 +48,13 @@ impl Sockets {
         &mut self,
         binds: &[SocketAddr],
         advertised: &[SocketAddr],
+        users: LocalUsers,
     ) -> anyhow::Result<Vec<SocketAddr>> {
         let (binds, advertised) = (binds.to_vec(), advertised.to_vec());
         self.portals()?.with(move |portals, _| {
             let listen = |(at, bind): (usize, &SocketAddr)| {
                 portals
-                    .listen(*bind, advertised.get(at).copied())
+                    .listen_checked(*bind, advertised.get(at).copied(), users.check(*bind))
                     .inspect_err(|_| binds[..at].iter().for_each(|earlier| portals.unlisten(*earlier)))
                     .with_context(|| format!("cannot listen for iSCSI on {bind}"))
             };
@@ -78,7 +80,7 @@ impl PortalGroup {
     fn start(&mut self, sockets: &mut Sockets) -> Result {
         if !self.is_started {
             sockets
-                .listen(&self.portals, &[])
+                .listen(&self.portals, &[], LocalUsers::All)
                 .map_err(|error| invalid(basalt_telemetry::sentence(&*error)))?;
         }
         self.is_started = true;

@@ -13,6 +13,7 @@ use super::subsystems::Subsystem;
 use super::{LISTENER_ANA, listening, named, transport};
 use crate::guest_server::Server;
 use crate::serve::listeners::Listeners;
+use crate::serve::local_users::LocalUsers;
 use crate::serve::registry::{Method, Registry, failure};
 use crate::serve::targets::socket::Socket;
 use crate::serve::targets::{DONE, Result, invalid, socket_address};
@@ -178,7 +179,9 @@ fn add(registry: &mut Registry, mut params: Params) -> Result {
     }
     subsystem.check_listener(&address, needs_tls)?;
     if let Address::Fabric(endpoint) = &mut address {
-        let bound = nvmf.listeners.acquire(ListenerAddress::new(endpoint.address).over(endpoint.transport));
+        let bound = nvmf
+            .listeners
+            .acquire(ListenerAddress::new(endpoint.address).over(endpoint.transport), LocalUsers::All);
         *endpoint = bound.map_err(|error| invalid(basalt_telemetry::sentence(&*error)))?;
     }
     subsystem.listeners.push(Listener::new(address, needs_tls));
