@@ -15,8 +15,8 @@ const RANGE_BYTES_MAX: u64 = 64 << 20;
 /// Longest write, for a device that cannot make zeroes itself.
 const WRITE_BYTES_MAX: u64 = 1 << 20;
 
-/// Zeroes whole blocks in the fastest way that the device promises zeroes for. They are durable after the next
-/// flush. `progress` gets the offset that was reached, and may stop the work.
+/// Zeroes whole blocks in the fastest way that the device promises zeroes for. They are durable after the
+/// next flush. `progress` gets the offset that was reached, and may stop the work.
 ///
 /// # Errors
 /// The device's error, or [`IoError::Aborted`] if `progress` has stopped the work.

@@ -1,17 +1,17 @@
 //! Mount lock: keeps a second machine away from a disk that both can reach.
 //!
 //! The lock is two blocks on the disk (docs/internals/files.md, "The mount lock"). Only a mount that takes
-//! the lock writes the *claim*. Only its holder writes the *heartbeat*, which tells others that it lives or has
-//! left. So a late heartbeat can never undo a claim.
+//! the lock writes the *claim*. Only its holder writes the *heartbeat*, which tells others that it lives or
+//! has left. So a late heartbeat can never undo a claim.
 //!
-//! The holder reads the claim each second, and may use the disk for [`VALIDITY`] after each read that found its
-//! own. A rival that replaces the claim of a silent holder waits longer than that before it uses the disk.
-//! Where no holder can be left, Fischer's algorithm settles a race: both write their claims, wait for
+//! The holder reads the claim each second, and may use the disk for [`VALIDITY`] after each read that found
+//! its own. A rival that replaces the claim of a silent holder waits longer than that before it uses the
+//! disk. Where no holder can be left, Fischer's algorithm settles a race: both write their claims, wait for
 //! [`RACE_WINDOW`], and the one whose claim has stayed wins. A mount whose claim took longer than that window
 //! cannot rule out a holder, and waits as for a silent one.
 //!
-//! No wait covers the writes that another machine has queued while it is cut off from the disk. So only the user
-//! can give up the claim of another machine.
+//! No wait covers the writes that another machine has queued while it is cut off from the disk. So only the
+//! user can give up the claim of another machine.
 
 mod gate;
 mod record;
@@ -90,8 +90,9 @@ impl MountLock {
         handle.fill_secret(&mut token);
         let began = handle.precise_now();
         let (former, heartbeat) = (read_claim(&disk).await?, read_heartbeat(&disk).await?);
-        let is_released = |claim: &Claim| heartbeat == Some(Heartbeat::last(claim.token));
-        let rival = former.filter(|claim| !is_released(claim) && !holder.succeeds(&claim.holder));
+        let unreleased = former.filter(|claim| heartbeat != Some(Heartbeat::last(claim.token)));
+        let is_free = unreleased.is_none();
+        let rival = unreleased.filter(|claim| !holder.succeeds(&claim.holder));
         if let Some(rival) = &rival {
             await_silence(&disk, rival, heartbeat).await?;
             if takeover == Takeover::Refuse && !holder.shares_machine(&rival.holder) {
@@ -101,9 +102,14 @@ impl MountLock {
         let claim = disk.padded(&Claim { token, holder }.encode());
         disk.write(CLAIM_ADDRESS, claim, true).await.map_err(FilesError::Io)?;
         let is_slow = handle.precise_now().since(began) > RACE_WINDOW;
-        // Twice the window leaves room for the drift of clocks.
-        let usable_at =
-            handle.precise_now() + if rival.is_some() || is_slow { FENCE_WAIT } else { 2 * RACE_WINDOW };
+        let wait = match (rival.is_some() || is_slow, is_free) {
+            (true, _) => FENCE_WAIT,
+            // Twice the window leaves room for the drift of clocks.
+            (false, true) => 2 * RACE_WINDOW,
+            // Every other mount has seen a holder, and so has the long wait.
+            (false, false) => Duration::ZERO,
+        };
+        let usable_at = handle.precise_now() + wait;
         let permit = Arc::<Permit>::default();
         let renewal = Some(handle.spawn(renew(Rc::clone(&disk), token, Arc::clone(&permit))));
         let lock = Self { disk, token, permit, renewal };
@@ -114,8 +120,8 @@ impl MountLock {
         }
     }
 
-    /// Returns a device whose requests wait while the lock is in doubt, and fail with [`IoError::Fenced`] once
-    /// it is lost. The files and their pool must use only such devices, on the lock's reactor.
+    /// Returns a device whose requests wait while the lock is in doubt, and fail with [`IoError::Fenced`]
+    /// once it is lost. The files and their pool must use only such devices, on the lock's reactor.
     #[must_use]
     pub fn guard(&self, device: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
         Arc::new(GatedDevice { device, permit: Arc::clone(&self.permit) })

@@ -39,8 +39,8 @@ pub struct SharedListener {
 }
 
 impl Acceptor {
-    /// Listens on `bind`, for a reactor that publishes its load in `load`. Every reactor closes the connections
-    /// that `check` refuses.
+    /// Listens on `bind`, for a reactor that publishes its load in `load`. Every reactor closes the
+    /// connections that `check` refuses.
     ///
     /// # Errors
     /// The cause.

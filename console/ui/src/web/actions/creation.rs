@@ -33,9 +33,11 @@ pub(super) fn volume(input: &Input<'_>) -> Result<Request, ActionError> {
         let replicas = replicas.to_string();
         let mut flags = vec![("size", &*size), ("replicas", &replicas)];
         flags.extend(form.list("hosts").map(|host| ("allow-host", host)));
+        flags.extend(form.has("unsafe").then_some(("write-cache", "Unsafe")));
         return Ok(Request::plugin(&["create", "volume", &name, input.switch("--thin")], &flags));
     }
     let spec = json!({
+        "writeCache": form.has("unsafe").then_some("Unsafe"),
         "size": size, "replicas": replicas, "thin": form.has("thin"),
         "encrypted": form.has("encrypted").then_some(true),
         "allowedHosts": Vec::from_iter(form.list("hosts")),

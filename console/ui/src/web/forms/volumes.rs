@@ -26,6 +26,7 @@ pub(super) fn create(Context { state, fields, .. }: &Context<'_>) -> Form {
         div.pairs { (fields.text("name", "Name", "", true)) (fields.text("size", "Size", "10Gi", true)) }
         (fields.replicas(nodes.clamp(1, Replication::COUNT_MAX.into())))
         (fields.tick("thin", "on", "Thin: take space only when it is written", true))
+        (fields.tick("unsafe", "on", "Unsafe write cache: a power failure loses unflushed writes", false))
         @if state.has_kubernetes { (fields.tick("encrypted", "on", "Encrypted", false)) }
         (fields.text("hosts", HOSTS, "", false))
     };

@@ -208,8 +208,9 @@ impl Engine {
         }
         self.shared.jobs.close();
         // A reactor that cannot take the message is awake already, or has stopped.
-        let reactors = self.shared.reactors.lock().unwrap_or_else(PoisonError::into_inner);
-        reactors.iter().for_each(|reactor| reactor.post(|_| {}).unwrap_or_default());
+        for reactor in &*self.shared.reactors.lock().unwrap_or_else(PoisonError::into_inner) {
+            reactor.post(|_| {}).unwrap_or_default();
+        }
         // The slow disks serve alone by now, so no host waits for this.
         self.is_zeroing.set(state == State::Detached);
         if self.is_zeroing.get()

@@ -18,6 +18,10 @@ fn on(machine: u8) -> Holder {
     Holder { host: format!("m{machine}"), machine: [machine; 16], boot: [machine + 1; 16], device: [3; 16] }
 }
 
+fn delays(each: Duration) -> Delays {
+    Delays { read: each, write: each, flush: each }
+}
+
 async fn lock(handle: &Handle, disk: &Arc<dyn BlockDevice>, holder: Holder) -> Result<MountLock, LockError> {
     MountLock::acquire(handle, Arc::clone(disk), holder, Takeover::Refuse).await
 }
@@ -64,7 +68,7 @@ fn a_holder_that_was_stalled_during_a_takeover_writes_nothing_more() {
     run(1, |handle| async move {
         let disk = ram(8 * MIB);
         let slow: Arc<dyn BlockDevice> =
-            Arc::new(DelayDevice::new(Arc::clone(&disk), Delays::uniform(Duration::from_secs(20))));
+            Arc::new(DelayDevice::new(Arc::clone(&disk), delays(Duration::from_secs(20))));
         // Each request of its lock takes 20 s, so the holder is silent and its permit is out of date.
         let first = lock(&handle, &slow, on(10)).await.unwrap();
         let stale = Bytes::open(&handle, &*first.guard(Arc::clone(&disk)));
@@ -83,10 +87,8 @@ fn of_two_mounts_that_race_only_one_can_write() {
     {
         run(1, move |handle| async move {
             let disk = ram(8 * MIB);
-            let slow: Arc<dyn BlockDevice> = Arc::new(DelayDevice::new(
-                Arc::clone(&disk),
-                Delays::uniform(Duration::from_millis(delay_ms)),
-            ));
+            let slow: Arc<dyn BlockDevice> =
+                Arc::new(DelayDevice::new(Arc::clone(&disk), delays(Duration::from_millis(delay_ms))));
             let later = async {
                 handle.sleep(Duration::from_millis(lag_ms)).await;
                 lock(&handle, &disk, on(20)).await

@@ -51,8 +51,8 @@ pub(crate) enum Command {
         /// Admit other users, as far as the modes of the files allow
         #[arg(long)]
         allow_other: bool,
-        /// Take the disk from another machine that has not unmounted it. That machine must be off, or must never
-        /// reach the disk again
+        /// Take the disk from another machine that has not unmounted it. That machine must be off, or must
+        /// never reach the disk again
         #[arg(long)]
         take_over: bool,
     },

@@ -153,8 +153,8 @@ async fn lock(
     let PoolDisk { name, device } = disks[index].clone();
     let lock = match MountLock::acquire(handle, device, holder::of(&name), takeover).await {
         Err(error @ LockError::Abandoned(_)) => bail!(
-            "cannot use {name}: {error}. If that machine is off or cannot reach this disk again, mount it with \
-             --take-over"
+            "cannot use {name}: {error}. If that machine is off or cannot reach this disk again, \
+             mount it with --take-over"
         ),
         acquired => acquired.with_context(|| format!("cannot use {name}"))?,
     };

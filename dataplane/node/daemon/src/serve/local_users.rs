@@ -1,5 +1,5 @@
-//! Owners of connections over loopback. Every user of a machine can reach its loopback addresses and claim any
-//! host name, so a listener there asks the kernel who has connected (sock_diag(7)).
+//! Owners of connections over loopback. Every user of a machine can reach its loopback addresses and claim
+//! any host name, so a listener there asks the kernel who has connected (sock_diag(7)).
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -14,7 +14,8 @@ const MESSAGE_TYPE: u16 = 20;
 const REQUEST_FLAG: u16 = 1;
 /// Size of `nlmsghdr` and `inet_diag_req_v2`.
 const REQUEST_BYTES: u32 = 16 + 56;
-/// Offsets of `idiag_state`, `idiag_uid` and `idiag_inode` in the answer, an `nlmsghdr` and an `inet_diag_msg`.
+/// Offsets of `idiag_state`, `idiag_uid` and `idiag_inode` in the answer, an `nlmsghdr` and an
+/// `inet_diag_msg`.
 const STATE_OFFSET: usize = 16 + 1;
 const UID_OFFSET: usize = 16 + 64;
 const INODE_OFFSET: usize = 16 + 68;

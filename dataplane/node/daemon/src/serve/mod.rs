@@ -183,8 +183,8 @@ impl Options {
         if let Some(listen) = self.listen.iter().find(|listen| !is_local(listen)) {
             anyhow::ensure!(
                 self.allow_any_host,
-                "{listen} is not a loopback address of TCP: name the hosts that may connect with --allow-host NQN, \
-                 or say --allow-any-host"
+                "{listen} is not a loopback address of TCP: name the hosts that may connect with \
+                 --allow-host NQN, or say --allow-any-host"
             );
         }
         Ok(AllowedHosts::Any)

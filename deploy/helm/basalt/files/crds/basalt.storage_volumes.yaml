@@ -615,6 +615,16 @@ spec:
                     spec.volumeId must be a lower-case UUID as `kubectl basalt volumes` shows it;
                     leave it out to create a new volume
                   rule: self.matches('^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$')
+              writeCache:
+                description: |-
+                  Durability of writes. `WriteThrough` (default): a write is durable when it completes. `Unsafe`: it is
+                  durable only after a flush, and hosts are not told if a power failure of a storage node loses it.
+                  `Unsafe` needs feature level 21. Can be changed at any time.
+                enum:
+                - WriteThrough
+                - Unsafe
+                nullable: true
+                type: string
             required:
             - size
             type: object

@@ -41,6 +41,12 @@ fn nightly_rocksdb_has_every_acknowledged_key_after_sigkill() {
     run(include_str!("rocksdb.sh"));
 }
 
+#[test]
+#[ignore = "needs root and built programs; cargo xtask test --full runs it"]
+fn nightly_another_machine_mounts_after_a_crash_only_by_a_takeover() {
+    run(include_str!("takeover.sh"));
+}
+
 fn make_pool_of_a_cluster(path: &Path) {
     let options = ReactorOptions::default();
     let mut reactor = Reactor::new(Box::new(RealDriver::for_options(&options).unwrap()), &options);
@@ -71,7 +77,7 @@ fn run(script: &str) {
 fn run_in(folder: &Path, script: &str) {
     let script = [include_str!("../../../../wait/wait.sh"), include_str!("rig.sh"), script].concat();
     let mut command = Command::new("unshare");
-    command.args(["--pid", "--mount-proc", "--kill-child", "bash", "-c", &script]);
+    command.args(["--pid", "--uts", "--mount-proc", "--kill-child", "bash", "-c", &script]);
     command.env("BASALTD", program("basaltd").unwrap()).env("LC_ALL", "C").current_dir(folder);
     let output = process::run(command, "").unwrap();
     println!("{}", String::from_utf8_lossy(&output.stdout));

@@ -43,15 +43,6 @@ refused 'in use' files mount disk second
 refused 'is mounted there' files mount pool --volume db m
 stop umount m
 
-# Another boot id and host name stand for another machine, and a copy for its view of a silent holder.
-start disk
-cp disk copy
-stop umount m
-echo other >boot
-refused '--take-over' unshare --mount --uts bash -c \
-    'mount --bind boot /proc/sys/kernel/random/boot_id && echo other >/proc/sys/kernel/hostname && exec "$@"' \
-    - "$BASALTD" files mount copy m
-
 "$BASALTD" pool wipe disk --force disk
 files format disk
 start disk

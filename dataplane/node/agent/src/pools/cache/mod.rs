@@ -151,7 +151,7 @@ impl PoolCache {
         let Some(cache) = self.running.take() else { return };
         cache.configure(None);
         if handle.timeout(LAST_DRAIN, cache.ended()).await.is_none() {
-            tracing::warn!(disks = ?cache.disks(), "the cache of a removed pool still holds data: wipe its disks");
+            tracing::warn!(disks = ?cache.disks(), "the cache of a removed pool still holds data");
         }
     }
 

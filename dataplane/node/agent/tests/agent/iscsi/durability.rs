@@ -42,10 +42,10 @@ fn survivors(mut cluster: Cluster, is_iscsi: bool) -> usize {
 #[test]
 fn every_acknowledged_write_of_an_outside_host_survives_a_power_failure() {
     for is_iscsi in [false, true] {
-        assert_eq!(survivors(by_iscsi(), is_iscsi), WRITES.into(), "listed; iSCSI: {is_iscsi}");
+        assert_eq!(survivors(by_iscsi(), is_iscsi), usize::from(WRITES), "listed; iSCSI: {is_iscsi}");
         let mut open = by_iscsi();
         open.volumes[0].allowed_hosts = AllowedHosts::Any;
-        assert_eq!(survivors(open, is_iscsi), WRITES.into(), "any; iSCSI: {is_iscsi}");
+        assert_eq!(survivors(open, is_iscsi), usize::from(WRITES), "any; iSCSI: {is_iscsi}");
     }
 }
 
@@ -54,6 +54,6 @@ fn an_unsafe_write_cache_loses_writes_in_that_power_failure() {
     for is_iscsi in [false, true] {
         let mut cluster = by_iscsi();
         cluster.volumes[0].policy.unsafe_write_cache = true;
-        assert!(survivors(cluster, is_iscsi) < WRITES.into(), "iSCSI: {is_iscsi}");
+        assert!(survivors(cluster, is_iscsi) < usize::from(WRITES), "iSCSI: {is_iscsi}");
     }
 }

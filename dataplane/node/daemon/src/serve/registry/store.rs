@@ -355,7 +355,7 @@ async fn add_checksums(pool: &Pool) {
         if matches!(status, VolumeStatus::Ready(record, _) if !record.checksums)
             && let Err(error) = pool.enable_checksums(id).await
         {
-            return tracing::warn!(store = pool.name(), %error, "the older volumes of a store have no checksums");
+            return tracing::warn!(store = pool.name(), %error, "older volumes have no checksums");
         }
     }
 }

@@ -97,12 +97,13 @@ fn create(registry: &mut Registry, mut params: Params) -> Answer {
 fn get(registry: &mut Registry, params: Params) -> Answer {
     let describe = |store: &Store| {
         let usage = store.usage()?;
+        let taken = usage.used + usage.reserved + usage.checksums;
         Ok(json!({
             "uuid": store.uuid,
             "name": store.name,
             "base_bdev": store.base,
             "total_data_clusters": usage.capacity / usage.extent,
-            "free_clusters": usage.capacity.saturating_sub(usage.used + usage.reserved + usage.checksums) / usage.extent,
+            "free_clusters": usage.capacity.saturating_sub(taken) / usage.extent,
             "block_size": registry.devices.get(&store.base)?.info().block_size().bytes(),
             "cluster_size": usage.extent,
         }))
