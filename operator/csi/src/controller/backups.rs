@@ -110,6 +110,12 @@ pub(super) async fn require(call: &Call, handle: Handle<'_>) -> Result<Backup, S
     }
 }
 
+/// Returns a backup once its upload has ended.
+pub(super) async fn restorable(call: &Call, handle: Handle<'_>) -> Result<Backup, Status> {
+    let decided = |it: &Backup| it.is_ready() || it.is_deleted() || failure(it).is_some();
+    call.backups.wait(require(call, handle).await?, "ready", decided).await
+}
+
 /// Deletes the objects of a backup. The data goes with the last one, unless that has `reclaimPolicy: Retain`.
 pub(super) async fn delete(call: &Call, handle: Handle<'_>) -> Result<(), Status> {
     let mut found = objects(call, handle).await?;
@@ -207,7 +213,11 @@ async fn adopt(call: &Call, handle: Handle<'_>) -> Result<Backup, Status> {
     }
     let (target, backup_id) = (handle.target.to_owned(), Some(handle.id.to_owned()));
     let spec = BackupSpec { target, backup_id, ..BackupSpec::default() };
-    call.backups.create(&Backup { metadata: metadata(&name, &[]), spec, status: None }).await
+    match call.backups.create(&Backup { metadata: metadata(&name, &[]), spec, status: None }).await {
+        // Claims that are restored from one backup share its object.
+        Err(error) if error.code() == Code::Aborted => call.backups.get(&name).await?.ok_or(error),
+        created => created,
+    }
 }
 
 pub(super) fn has_failed(backup: &Backup) -> bool {

@@ -40,7 +40,7 @@ pub(super) async fn create(
         )
     });
     if wanted.cloned_from().is_some() && !in_progress {
-        snapshots::delete_temporary(&call, &wanted.name).await?;
+        snapshots::discard_temporary(&call, &wanted.name).await?;
     }
     Ok(v1::CreateVolumeResponse { volume: Some(volumes::describe(&made?)) })
 }
@@ -51,16 +51,13 @@ async fn make(call: &Call, wanted: &CreateRequest) -> Result<Volume, Status> {
         None if let Some(Source::Snapshot(source)) = &wanted.source
             && let Some(handle) = Handle::parse(&source.snapshot_id)? =>
         {
-            let backup = backups::require(call, handle).await?;
+            let backup = backups::restorable(call, handle).await?;
             call.volumes.create(&wanted.restoring(&backup, handle, call.defaults)?).await?
         }
         None => {
             let snapshot = match &wanted.source {
+                Some(source) => Some(snapshots::restorable(call, source, &wanted.name).await?),
                 None => None,
-                Some(Source::Snapshot(source)) => Some(call.snapshots.require(&source.snapshot_id).await?),
-                Some(Source::Volume(source)) => {
-                    Some(snapshots::take_temporary(call, &source.volume_id, &wanted.name).await?)
-                }
             };
             call.volumes.create(&wanted.object(snapshot.as_ref(), call.defaults)?).await?
         }
@@ -191,11 +188,7 @@ impl CreateRequest {
     fn object(&self, snapshot: Option<&Snapshot>, defaults: Defaults) -> Result<Volume, Status> {
         let size = match snapshot {
             None => self.range.fit_empty(&self.capabilities)?,
-            Some(snapshot) if snapshot.is_ready() => self.range.fit(snapshots::size(snapshot))?,
-            Some(snapshot) => {
-                let message = format!("{} is not ready: {}", title(snapshot), snapshot.unmet_conditions());
-                return Err(Status::failed_precondition(message));
-            }
+            Some(snapshot) => self.range.fit(snapshots::size(snapshot))?,
         };
         self.sized(size, snapshot, defaults)
     }

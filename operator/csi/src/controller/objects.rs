@@ -5,6 +5,7 @@ use std::pin::pin;
 
 use basalt_crds::{Condition, Snapshot, Volume};
 use futures::StreamExt;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::{DeleteParams, ListParams, ObjectMeta, Patch, PatchParams, PostParams, Preconditions};
 use kube::runtime::watcher::watch_object;
 use kube::{Api, Resource, ResourceExt};
@@ -30,6 +31,9 @@ const TOKEN_PREFIX: &str = "after:";
 
 /// Objects in one answer of the apiserver.
 const LIST_PAGE_SIZE: u32 = 500;
+/// Time for which calls wait out a refusal that can end by itself, as when a storage node restarts. Then the
+/// refusal is final, so that a deleted claim leaves no object that waits for ever.
+const PASSING_TIME_MAX: SignedDuration = SignedDuration::from_mins(5);
 
 /// Returns the object name for a CSI name: the name itself if Kubernetes takes it, else a digest.
 pub(super) fn object_name(name: &str) -> String {
@@ -108,11 +112,13 @@ pub(super) trait Object:
         messages.join("; ")
     }
 
-    /// Returns the error if the control plane has refused the current spec. The reasons are those of
-    /// `basalt_plan::RejectionKind`.
+    /// Returns the error if the control plane has refused the current spec, and waiting does not help. The
+    /// reasons are those of `basalt_plan::RejectionKind`.
     fn refusal(&self) -> Option<Status> {
         let synced = self.condition("Synced")?;
+        let is_recent = Timestamp::now().duration_since(synced.last_transition_time.0) < PASSING_TIME_MAX;
         let code = match synced.reason.as_str() {
+            "NotPossibleNow" | "WaitingForPool" if is_recent => return None,
             "NoRoom" | "WaitingForPool" => Code::ResourceExhausted,
             "NotFound" => Code::NotFound,
             "Invalid" | "Unsupported" => Code::InvalidArgument,
@@ -185,12 +191,15 @@ impl<K: Object> Objects<K> {
 
     /// Deletes an object and waits until it is gone. Returns false if it has changed since it was read.
     pub(super) async fn delete(&self, object: K) -> Result<bool, Status> {
+        Ok(self.begin_deletion(&object).await? && self.watch(object, "deleted", |_| false).await?.is_none())
+    }
+
+    /// Deletes an object, and leaves the rest to the operator. Returns false if it has changed since it was
+    /// read.
+    pub(super) async fn begin_deletion(&self, object: &K) -> Result<bool, Status> {
         let unchanged = Preconditions { uid: object.uid(), resource_version: object.resource_version() };
         let params = DeleteParams::default().preconditions(unchanged);
-        if unless_changed(self.api.delete(&object.name_any(), &params).await)?.is_none() {
-            return Ok(false);
-        }
-        self.watch(object, "deleted", |_| false).await.map(|_| true)
+        Ok(unless_changed(self.api.delete(&object.name_any(), &params).await)?.is_some())
     }
 
     /// Waits until a new object is `made`. If it shows a `failure` first, deletes it: after a final error
@@ -305,6 +314,25 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[test]
+    fn a_refusal_that_can_pass_is_final_only_once_it_has_lasted() {
+        for (reason, age_minutes, code) in [
+            ("NotPossibleNow", 0, None),
+            ("WaitingForPool", 4, None),
+            ("NotPossibleNow", 6, Some(Code::FailedPrecondition)),
+            ("WaitingForPool", 6, Some(Code::ResourceExhausted)),
+            ("NoRoom", 0, Some(Code::ResourceExhausted)),
+            ("Invalid", 0, Some(Code::InvalidArgument)),
+        ] {
+            let since = (Timestamp::now() - SignedDuration::from_mins(age_minutes)).to_string();
+            let mut synced = json!({"type": "Synced", "status": "False", "reason": reason, "message": ""});
+            synced["lastTransitionTime"] = since.into();
+            let volume = json!({"metadata": {}, "spec": {"size": "1Gi"}, "status": {"conditions": [synced]}});
+            let refusal = serde_json::from_value::<Volume>(volume).unwrap().refusal();
+            assert_eq!(refusal.map(|refusal| refusal.code()), code, "{reason} for {age_minutes} minutes");
+        }
+    }
 
     #[test]
     fn every_name_gets_an_object_name_of_its_own() {

@@ -3,6 +3,7 @@
 
 use basalt_crds::Volume;
 use basalt_crds::login::LOGINS_LABEL;
+use basalt_crds::share::Request as ShareRequest;
 use basalt_crds::volume::{Attachment, AttachmentState};
 use basalt_model::{FeatureLevel, Proof};
 use k8s_openapi::api::core::v1::Node;
@@ -98,7 +99,7 @@ async fn admit(
     needs_login: bool,
 ) -> Result<Volume, Status> {
     loop {
-        let volume = call.volumes.require(name).await?;
+        let volume = await_release(call, call.volumes.require(name).await?).await?;
         match next_step(&volume, wanted, mode)? {
             Step::Done => return Ok(volume),
             Step::AwaitStatus => {
@@ -124,6 +125,19 @@ async fn admit(
                 }
             }
         }
+    }
+}
+
+/// Waits while a volume is on its way to being free: its last user was unpublished, and is not cut off yet.
+pub(super) async fn await_release(call: &Call, volume: Volume) -> Result<Volume, Status> {
+    let volume = call.volumes.wait(volume, "detached", |it| !is_draining(it) || outage(it).is_some()).await?;
+    outage(&volume).filter(|_| is_draining(&volume)).map_or(Ok(volume), Err)
+}
+
+fn is_draining(volume: &Volume) -> bool {
+    match volume.is_shared() {
+        true => ShareRequest::of(volume).is_none_or(|request| request.clients.is_empty()),
+        false => volume.spec.attachments.is_empty() && !volume.attached_nodes().is_empty(),
     }
 }
 
@@ -358,6 +372,16 @@ mod tests {
         let mut shared = volume(ONCE, &[attachment("a")], None);
         shared.annotations_mut().insert(basalt_crds::share::STATE_ANNOTATION.into(), "{}".into());
         assert_eq!(step_for_a(&shared, ONCE), Err(Code::FailedPrecondition));
+    }
+
+    #[test]
+    fn only_a_volume_that_nobody_wants_is_waited_for() {
+        assert!(is_draining(&volume(ONCE, &[], Some("b"))));
+        assert!(!is_draining(&volume(ONCE, &[attachment("b")], Some("b"))));
+        assert!(!is_draining(&volume(ONCE, &[], None)));
+        let mut share = volume(ONCE, &[attachment("server")], None);
+        share.annotations_mut().insert(basalt_crds::share::STATE_ANNOTATION.into(), "{}".into());
+        assert!(is_draining(&share), "its server is being stopped");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::Call;
 use super::objects::{Object, title};
-use super::publish::{MODE_ANNOTATION, check_usable, node_metadata, outage};
+use super::publish::{MODE_ANNOTATION, await_release, check_usable, node_metadata, outage};
 use crate::capability::{Access, Capability, FileSystem};
 use crate::context::{Attach, READ_ONLY, SHARE_ADDRESS, required_proof};
 use crate::v1;
@@ -59,6 +59,7 @@ pub(super) async fn publish(
     check_node(node, node_metadata(call, node).await?)?;
     let volume = loop {
         let volume = call.volumes.require(&asked.volume_id).await?;
+        let volume = if was_last_mode(&volume) { volume } else { await_release(call, volume).await? };
         let is_known = |volume: &Volume| volume.is_shared() || volume.is_observed();
         let volume = call.volumes.wait(volume, "known to be free", is_known).await?;
         let Some(request) = with_client(&volume, asked, capability)? else { break volume };

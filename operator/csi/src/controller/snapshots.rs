@@ -17,6 +17,7 @@ use super::size::bytes;
 use super::{Call, orphans};
 use crate::errors::required;
 use crate::signed;
+use crate::v1::volume_content_source::Type as Source;
 use crate::v1::{self, list_snapshots_response::Entry};
 
 /// Annotation of a temporary snapshot with the name of its clone.
@@ -103,8 +104,34 @@ pub(super) async fn list(
     Ok(v1::ListSnapshotsResponse { entries, next_token })
 }
 
-pub(super) async fn take_temporary(call: &Call, original: &str, clone: &str) -> Result<Snapshot, Status> {
-    take(call, &temporary_name(clone), original, Some(clone), None).await
+/// Returns the snapshot from which the new volume `name` is restored, once it is ready. A snapshot with
+/// several replicas is taken some time before that.
+pub(super) async fn restorable(call: &Call, source: &Source, name: &str) -> Result<Snapshot, Status> {
+    let snapshot = match source {
+        Source::Snapshot(source) => call.snapshots.require(&source.snapshot_id).await?,
+        Source::Volume(source) => {
+            take(call, &temporary_name(name), &source.volume_id, Some(name), None).await?
+        }
+    };
+    let decided = |it: &Snapshot| it.is_ready() || it.is_deleted() || failure(it).is_some();
+    let snapshot = call.snapshots.wait(snapshot, "ready", decided).await?;
+    if !snapshot.is_ready() {
+        let message = format!("{} cannot be restored: {}", title(&snapshot), snapshot.unmet_conditions());
+        return Err(Status::failed_precondition(message));
+    }
+    Ok(snapshot)
+}
+
+/// Begins the deletion of a clone's snapshot. The clone does not wait for it: the control plane keeps the
+/// snapshot until the slowest replica is restored.
+pub(super) async fn discard_temporary(call: &Call, clone: &str) -> Result<(), Status> {
+    let is_own = |snapshot: &Snapshot| snapshot.annotation(FOR_CLONE_ANNOTATION) == Some(clone);
+    while let Some(snapshot) = call.snapshots.get(&temporary_name(clone)).await?.filter(is_own) {
+        if call.snapshots.begin_deletion(&snapshot).await? {
+            break;
+        }
+    }
+    Ok(())
 }
 
 pub(super) async fn delete_temporary(call: &Call, clone: &str) -> Result<(), Status> {

@@ -13,6 +13,7 @@ use tonic::Status;
 use super::backups::Handle;
 use super::objects::{Object, page, title};
 use super::parameters::{ATTACH_ANNOTATION, AUTHENTICATION_ANNOTATION, Parameters};
+use super::publish::await_release;
 use super::size::{Range, bytes};
 use super::{Call, shares, snapshots};
 use crate::capability::Capability;
@@ -33,6 +34,11 @@ pub(super) async fn delete(
 ) -> Result<v1::DeleteVolumeResponse, Status> {
     let name = required("volume_id", &request.volume_id)?;
     while let Some(volume) = call.volumes.get(name).await? {
+        // Somebody else's deletion ends with the object, and that is this call's success.
+        let volume = match await_release(&call, volume).await {
+            Err(error) if error.code() == tonic::Code::Aborted => continue,
+            volume => volume?,
+        };
         let clients = Request::of(&volume).unwrap_or_default().clients;
         if let Some(node) = clients.keys().map(String::as_str).chain(volume.attached_nodes()).next() {
             let message = format!(

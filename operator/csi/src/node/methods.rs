@@ -117,9 +117,9 @@ pub(super) async fn choose(
     if choice != Attach::Fuse {
         reasons.push("a StorageClass with the parameter `attach: fuse` works on every kernel".to_owned());
     }
-    Err(Status::failed_precondition(format!(
-        "node {} cannot attach the volume; {}",
-        node.name,
-        reasons.join("; ")
-    )))
+    let message = format!("node {} cannot attach the volume; {}", node.name, reasons.join("; "));
+    // The initiator may still be starting, as after a reboot.
+    let may_pass =
+        allowed.iter().any(|it| it.of_initiator().is_some()) && node.initiator.offer().await.is_err();
+    Err(if may_pass { Status::unavailable(message) } else { Status::failed_precondition(message) })
 }

@@ -128,9 +128,12 @@ async fn prepare(node: &Node, staging: &Staging) -> Result<Record> {
     if let Some(other) = other_owner(node, name, path) {
         return Err(Status::already_exists(format!("Volume {other} is staged at {}", path.display())));
     }
+    let mut earlier = None;
     if let Some(record) = node.records.get(name)? {
-        if !connection::admits(&volume, &record) || connection::health(node, &record).await? == Health::Lost {
+        let is_admitted = connection::admits(&volume, &record);
+        if !is_admitted || connection::health(node, &record).await? == Health::Lost {
             connection::disconnect(node, name).await?;
+            earlier = (is_admitted && !record.ending).then_some(record);
         } else if staging.matches(&record) {
             return Ok(record);
         } else {
@@ -143,7 +146,12 @@ async fn prepare(node: &Node, staging: &Staging) -> Result<Record> {
     let attachment = own_attachment(node, name, &volume).await?;
     let (method, proof) =
         methods::choose(node, staging.attach, staging.required, volume.spec.replicas).await?;
+    // The login of an attempt that timed out stays. A slow target would confirm none of a row of new ones.
+    let earlier = earlier.filter(|record| record.method == method).and_then(|record| record.login);
     let login = match logins::sealing_key(&volume) {
+        Some(_) if let Some(own) = earlier.filter(|own| own.login.proof == proof) => {
+            Some(own.renewed(node, &volume).await?)
+        }
         Some(_) => Some(OwnLogin::new(node, &volume, proof).await?),
         None if staging.required == Proof::None => None,
         None => {

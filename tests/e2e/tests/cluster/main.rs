@@ -143,6 +143,9 @@ const TESTS: &[Test] = &[
     ("nightly_csi_a_thick_encrypted_claim_is_reverted", csi::revert::a_thick_encrypted_claim_is_reverted),
     ("nightly_csi_a_backup_handle_outlives_all_objects", csi::backups::a_handle_outlives_all_objects),
     ("csi_sanity_passes", csi::sanity::passes),
+    ("csi_slow_nodes_make_five_clones_at_once", csi::slow_nodes::make_five_clones_at_once),
+    ("nightly_csi_slow_nodes_fail_no_call", csi::slow_nodes::fail_no_call),
+    ("nightly_csi_slow_nodes_pass_csi_sanity", csi::slow_nodes::pass_csi_sanity),
     (
         "csi_a_node_that_is_cut_off_never_writes_again",
         csi::attachments::a_node_that_is_cut_off_never_writes_again,

@@ -29,7 +29,7 @@ pub(crate) fn a_node_that_is_cut_off_never_writes_again(cluster: &Cluster) {
     let published = csi.publish("moved", "b", ONCE);
     signal(cluster, "basaltd-node-2", Signal::CONT);
     assert_refused(unpublished, Code::Unavailable, "waiting for storage node node-2");
-    assert_refused(published, Code::FailedPrecondition, "attached to node a");
+    assert_refused(published, Code::Unavailable, "waiting for storage node node-2");
 
     let drained = |object: &Value| is_online(object) && object["status"]["attachments"].is_null();
     cluster.wait("volumes", "moved", ONLINE_DEADLINE, "detached", drained).unwrap();

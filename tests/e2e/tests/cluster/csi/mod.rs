@@ -9,6 +9,7 @@ pub(crate) mod metadata;
 pub(crate) mod provisioning;
 pub(crate) mod revert;
 pub(crate) mod sanity;
+pub(crate) mod slow_nodes;
 
 use std::fs::File;
 use std::os::unix::net::UnixStream;

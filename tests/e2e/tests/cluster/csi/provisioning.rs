@@ -134,7 +134,9 @@ pub(crate) fn restores_and_clones_outlive_their_source(cluster: &Cluster) {
         let request = copy(claim("cloned", MIB, &class), volume("original"));
         let clone = csi.create(request.clone()).unwrap();
         assert_eq!((clone.capacity_bytes, &clone.content_source), (4 * MIB, &request.volume_content_source));
-        assert!(!objects(cluster).contains("/clone-"), "a temporary snapshot is left");
+        for temporary in ["clone-refused", "clone-cloned"] {
+            cluster.wait_gone("snapshots", temporary, crate::ONLINE_DEADLINE).unwrap();
+        }
         write(&host, 3).unwrap();
         csi.remove("original");
         assert_eq!(csi.create(request).unwrap(), clone);
@@ -156,11 +158,11 @@ pub(crate) fn restores_and_clones_outlive_their_source(cluster: &Cluster) {
     assert_eq!(objects(cluster), before);
 }
 
-fn volume(name: &str) -> Source {
+pub(super) fn volume(name: &str) -> Source {
     Source::Volume(VolumeSource { volume_id: name.into() })
 }
 
-fn copy(claim: v1::CreateVolumeRequest, source: Source) -> v1::CreateVolumeRequest {
+pub(super) fn copy(claim: v1::CreateVolumeRequest, source: Source) -> v1::CreateVolumeRequest {
     v1::CreateVolumeRequest {
         volume_content_source: Some(v1::VolumeContentSource { r#type: Some(source) }),
         ..claim

@@ -78,7 +78,7 @@ pub(crate) fn passes(cluster: &Cluster) {
 /// Runs the chosen specs with one access type, and returns Ginkgo's reports of all specs.
 fn run(controller: &Service<'_>, node: &Service<'_>, access: &str, choice: &str) -> Vec<Value> {
     let folder = node.cluster.state().join(format!("sanity-{access}"));
-    fs::create_dir(&folder).unwrap();
+    fs::create_dir_all(&folder).unwrap();
     // Thin, because a request without a size gets 1 GiB, which a thick volume takes of this machine's disk.
     fs::write(folder.join("class.yaml"), "{attach: fuse, thin: 'true'}").unwrap();
     fs::write(folder.join("attributes.yaml"), "{iopsLimit: 5k}").unwrap();
