@@ -300,8 +300,8 @@ pub struct StorageClusterStatus {
     /// The upgrade that is under way.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<UpgradeStatus>,
-    /// `Ready`: all pods run as the spec says, and are ready. `StorageIsolated`: the firewall is in place;
-    /// the message says who can still reach the listeners.
+    /// `Ready`: all pods run as the spec says, and are ready. `StorageIsolated`: the firewall has refused
+    /// a test pod on each node; the message says who can still reach the listeners.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,

@@ -51,6 +51,8 @@ struct Pass<'a> {
     observed: &'a Observed<'a>,
     references: References<'a>,
     recorded: HashSet<Key<'a>>,
+    /// True if pods get around the firewall.
+    is_bypassed: bool,
     /// Findings of the records.
     said: HashMap<Key<'a>, Vec<&'a Finding>>,
     /// Time of the newest complete snapshot or backup of each series.
@@ -67,7 +69,9 @@ pub(crate) fn add(observed: &Observed<'_>, all: &mut Vec<Finding>) {
         *newest = object.taken_at.min(object.ready_at.or(object.taken_at)).max(*newest);
     }
     let recorded = observed.records.as_ref().map(recorded).unwrap_or_default();
-    let pass = Pass { observed, references: References::new(observed), recorded, said, successes };
+    let is_bypassed = observed.objects.iter().flat_map(|it| &it.unmet).any(|it| it.reason == "Bypassed");
+    let pass =
+        Pass { observed, references: References::new(observed), recorded, is_bypassed, said, successes };
     let objects = observed.objects.iter().filter(|it| !it.is_suspended);
     let mut found: Vec<_> = objects.map(|object| (*object, pass.findings(object))).collect();
     // A snapshot or backup of a volume that is not created waits for the same thing.
@@ -150,6 +154,7 @@ impl Pass<'_> {
                 waiting.map(|(reason, details, at)| object.finding(reason, details).begun_at(Some(at))),
             );
         }
+        all.extend(object.share.as_ref().filter(|_| self.is_bypassed).and_then(|it| it.exposure(object)));
         all.into_iter().map(|finding| self.with_causes(object, finding)).collect()
     }
 

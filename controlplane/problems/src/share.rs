@@ -5,7 +5,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use crate::object::text;
-use crate::{Finding, Object, printable};
+use crate::{Finding, Object, printable, some_of};
 
 /// Time that a start or a move may take. After it the share is down.
 const MOVE_TIME_MAX: SignedDuration = SignedDuration::from_mins(1);
@@ -31,6 +31,8 @@ pub struct Share {
     pub companion: String,
     /// Reason why the last server was replaced.
     pub cause: String,
+    /// True if its users accept that pods which get around the firewall can use it.
+    accepts_exposure: bool,
     term: f64,
     since: Timestamp,
 }
@@ -49,6 +51,7 @@ impl Share {
             clients: state["clients"].as_object()?.keys().map(|node| printable(node)).collect(),
             companion: text(&state["companion"]),
             cause: text(&state["cause"]),
+            accepts_exposure: metadata["annotations"]["basalt.storage/expose-to-pods"] == "true",
             term: state["term"].as_f64().unwrap_or(0.0),
             since: Timestamp::from_second(state["since"].as_i64()?).ok()?,
         })
@@ -65,6 +68,12 @@ impl Share {
         gauge("basalt_share_serving", "1 while the NFS server answers", |it| (it.phase == "Serving").into());
         gauge("basalt_share_clients", "Nodes to which the share is published", |it| it.clients.len() as f64);
         gauge("basalt_share_term", "Servers since the first mount", |it| it.term);
+    }
+
+    /// Returns the finding of a share in a cluster whose pods get around the firewall.
+    pub(crate) fn exposure(&self, volume: &Object) -> Option<Finding> {
+        let details = format!("other pods on {} may read and write its files", some_of(&self.clients));
+        (!self.accepts_exposure && !self.clients.is_empty()).then(|| volume.finding("ShareExposed", &details))
     }
 
     pub(crate) fn finding(&self, volume: &Object, now: Timestamp) -> Option<Finding> {

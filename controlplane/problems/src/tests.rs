@@ -384,6 +384,25 @@ fn a_share_is_down_once_a_move_would_have_ended() {
 }
 
 #[test]
+fn a_share_is_exposed_where_the_firewall_is_bypassed() {
+    let reasons = |isolation: &str, accepts: &str| {
+        let state = json!({"phase": "Serving", "since": 0, "clients": {"a": {}}}).to_string();
+        let annotations = json!({"basalt.storage/share": state, "basalt.storage/expose-to-pods": accepts});
+        let condition = json!({"type": "StorageIsolated", "status": "False", "reason": isolation});
+        let mut world =
+            World::new().with("StorageCluster", "basalt", &json!({}), &json!({"conditions": [condition]}));
+        let volume = json!({"metadata": {"name": "db", "annotations": annotations}, "status": {}});
+        world.objects.push(Object::of("Volume", &volume));
+        let mut reasons = Vec::from_iter(world.findings().into_iter().map(|it| it.reason));
+        reasons.sort();
+        reasons
+    };
+    assert_eq!(reasons("Bypassed", ""), ["Bypassed", "ShareExposed"]);
+    assert_eq!(reasons("Bypassed", "true"), ["Bypassed"]);
+    assert_eq!(reasons("Disabled", ""), [""; 0]);
+}
+
+#[test]
 fn a_damaged_pack_is_one_entry() {
     let damage = |key: &str| {
         let message = format!("the object {key} is damaged (it is missing): put it back");

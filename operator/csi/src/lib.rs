@@ -10,6 +10,7 @@ pub mod capability;
 pub mod context;
 pub mod controller;
 pub mod errors;
+pub mod exposure;
 pub mod identity;
 pub mod metadata;
 pub mod meters;

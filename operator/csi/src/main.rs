@@ -9,7 +9,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use basalt_csi::node::{Freezer, Node, serve_share};
 use basalt_csi::settings::Settings;
-use basalt_csi::{controller, identity, meters, server};
+use basalt_csi::{controller, exposure, identity, meters, server};
 use basalt_telemetry::{Collector, Exporter, ExporterConfig, Exposition, Gate, Readiness, init_logs};
 use clap::{Parser, ValueEnum};
 use tokio::signal::unix::{SignalKind, signal};
@@ -23,6 +23,9 @@ struct Arguments {
     /// A TOML file with settings; flags and environment variables take precedence
     #[arg(long, env = "BASALT_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
+    /// A listener of a storage node that the role firewall-test tries
+    #[arg(long, value_name = "IP:PORT")]
+    listener: Vec<SocketAddr>,
     #[command(flatten)]
     settings: Settings,
 }
@@ -37,16 +40,30 @@ enum Role {
     Guard,
     /// Exports one volume by NFS, in a pod that the operator makes
     Share,
+    /// Tries each --listener from a pod that the operator makes, and tells the outcome by its exit status
+    FirewallTest,
 }
 
 fn main() -> ExitCode {
     basalt_identity::install_provider();
-    let Err(error) = start(basalt_settings::arguments::<Arguments>()) else { return ExitCode::SUCCESS };
-    eprintln!("basalt-csi: {}", basalt_telemetry::sentence(&*error));
-    ExitCode::FAILURE
+    let arguments = basalt_settings::arguments::<Arguments>();
+    let ended = match arguments.role {
+        Role::FirewallTest => test_firewall(&arguments.listener),
+        _ => start(arguments).map(|()| ExitCode::SUCCESS),
+    };
+    ended.unwrap_or_else(|error| {
+        eprintln!("basalt-csi: {}", basalt_telemetry::sentence(&*error));
+        ExitCode::FAILURE
+    })
 }
 
-fn start(Arguments { role, config, mut settings }: Arguments) -> anyhow::Result<()> {
+fn test_firewall(listeners: &[SocketAddr]) -> anyhow::Result<ExitCode> {
+    anyhow::ensure!(!listeners.is_empty(), "--listener is missing: name a listener of a storage node");
+    init_logs("text".parse()?, "info")?;
+    Ok(exposure::test(listeners).exit_status().into())
+}
+
+fn start(Arguments { role, config, mut settings, .. }: Arguments) -> anyhow::Result<()> {
     if matches!(role, Role::Guard) && settings.state_dir.is_none() {
         loop {
             std::thread::park();
@@ -109,7 +126,7 @@ async fn serve(role: Role, settings: &Settings, endpoint: &Path, serving: Gate) 
             serving.open();
             serve_share(kube, settings, stop).await.map_err(|error| anyhow::anyhow!("{}", error.message()))
         }
-        Role::Guard => Ok(()),
+        Role::Guard | Role::FirewallTest => Ok(()),
     }
 }
 

@@ -6,14 +6,14 @@ use std::net::{IpAddr, SocketAddr};
 use basalt_crds::firewall::{EXEMPT, IN_PLACE, LISTENERS, RECEIPT};
 use basalt_crds::storage_cluster::COMPONENT_LABEL;
 use basalt_crds::storage_node::{Listener, Transport};
-use basalt_crds::{Conditions, StorageNode, share};
+use basalt_crds::{Conditions, Status, StorageNode, share};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 
 use crate::shares::ADDRESS_ANNOTATION;
 use crate::workloads::Component;
-use crate::{Machine, Observed, Problems, digest, units, upgrade};
+use crate::{Machine, Observed, Problems, digest, firewall_tests, units, upgrade};
 
 /// Type of the StorageCluster's condition.
 pub(crate) const CONDITION: &str = "StorageIsolated";
@@ -27,8 +27,7 @@ pub(crate) fn settings(observed: &Observed) -> BTreeMap<String, String> {
     let listeners = observed.storage_nodes.iter().flat_map(|node| protected(node, observed));
     let listeners = listeners.chain(observed.pods.iter().flat_map(share_listeners));
     let machines = observed.machines.values().flat_map(addresses).map(IpNet::from);
-    let network = |text: &String| text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok();
-    let exempt = IpNet::aggregate(&firewall.exempt.iter().filter_map(network).chain(machines).collect());
+    let exempt = IpNet::aggregate(&exempt(observed).chain(machines).collect());
     let (listeners, exempt) = (lines(BTreeSet::from_iter(listeners)), lines(exempt));
     // With the version, a receipt does not outlast a rollback to an image that keeps no rules.
     let version = &observed.cluster.spec.image.tag;
@@ -49,6 +48,10 @@ pub(crate) fn report(
             "every pod can reach the listeners, and use the volumes of its node: set firewall.enabled";
         return conditions.set(CONDITION, false.into(), "Disabled", message);
     };
+    if let Some(nodes) = upgrade::summary(bypasses(observed).iter()) {
+        let message = format!("pods get around the firewall, as with Cilium's host routing or OVN: {nodes}");
+        return conditions.set(CONDITION, false.into(), "Bypassed", message);
+    }
     if let Some(gaps) = upgrade::summary(gaps(observed, receipt).iter()) {
         return conditions.set(
             CONDITION,
@@ -57,20 +60,49 @@ pub(crate) fn report(
             format!("some pods might reach listeners: {gaps}"),
         );
     }
+    let has_listeners = settings.get(LISTENERS).is_some_and(|lines| !lines.is_empty());
+    let untested = observed.machines.iter().find(|(_, it)| firewall_tests::current(observed, it).is_none());
+    if let Some((node, _)) = untested.filter(|_| has_listeners) {
+        let message = format!(
+            "no pod has tested the firewall of node {node} yet; that needs a ready storage node, and room for a pod \
+             basalt-firewall-test on the pod network"
+        );
+        return conditions.set(CONDITION, Status::Unknown, "Pending", message);
+    }
     let exempt = if observed.cluster.spec.firewall.exempt.is_empty() { "" } else { "firewall.exempt, " };
     let message = format!(
-        "the pod network cannot reach the listeners; {exempt}pods on the host's network or a second network, privileged pods and other machines can"
+        "test pods cannot reach the listeners; {exempt}pods on the host's network or a second network, privileged pods and other machines can"
     );
     conditions.set(CONDITION, true.into(), "Firewalled", message);
 }
 
-/// Returns the nodes without rules, and the listeners that the rules cannot cover.
-fn gaps(observed: &Observed, receipt: &str) -> Problems {
+/// Returns the networks of `firewall.exempt`.
+pub(crate) fn exempt(observed: &Observed) -> impl Iterator<Item = IpNet> {
+    let network = |text: &String| text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok();
+    observed.cluster.spec.firewall.exempt.iter().filter_map(network)
+}
+
+/// Returns the nodes that have a ready CSI node service.
+pub(crate) fn served(observed: &Observed) -> BTreeSet<&String> {
     let services = observed.pods.iter().filter(|pod| {
         pod.labels().get(COMPONENT_LABEL).is_some_and(|label| label == Component::CsiNode.label())
             && units::is_ready(pod)
     });
-    let served: BTreeSet<_> = services.filter_map(|pod| pod.spec.as_ref()?.node_name.as_ref()).collect();
+    services.filter_map(|pod| pod.spec.as_ref()?.node_name.as_ref()).collect()
+}
+
+/// Returns the nodes whose rules are set, and have failed their test.
+fn bypasses(observed: &Observed) -> Problems {
+    let failed =
+        observed.machines.iter().filter(|(_, machine)| machine.has_rules()).filter_map(|(name, machine)| {
+            Some((format!("node/{name}"), machine.firewall_test.as_ref()?.outcome.failure()?.to_owned()))
+        });
+    failed.collect()
+}
+
+/// Returns the nodes without rules, and the listeners that the rules cannot cover.
+fn gaps(observed: &Observed, receipt: &str) -> Problems {
+    let served = served(observed);
     let nodes = observed.machines.iter().filter_map(|(name, machine)| {
         let why = match machine.firewall.as_deref() {
             _ if !served.contains(name) => "it has no ready CSI node service, which sets the rules",
@@ -88,7 +120,7 @@ fn gaps(observed: &Observed, receipt: &str) -> Problems {
 }
 
 /// Returns where a node listens by TCP, is about to, or tells hosts that it does.
-fn protected(node: &StorageNode, observed: &Observed) -> Vec<SocketAddr> {
+pub(crate) fn protected(node: &StorageNode, observed: &Observed) -> Vec<SocketAddr> {
     let reported = node.status.iter().flat_map(|status| status.endpoint.iter().chain(&status.portals));
     let mut all: Vec<SocketAddr> = reported.filter_map(|text| text.parse().ok()).collect();
     let spec = node.effective_spec();

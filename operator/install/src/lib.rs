@@ -10,6 +10,7 @@ mod addresses;
 pub mod capacity;
 mod claims;
 mod firewall;
+mod firewall_tests;
 pub mod guard;
 mod handover;
 mod local_volumes;
@@ -29,6 +30,7 @@ mod workloads;
 use std::hash::Hasher as _;
 
 pub use claims::Candidate;
+pub use firewall_tests::TestStep;
 pub use handover::ReplicatedVolume;
 pub use local_volumes::LocalVolume;
 pub use members::{MEMBERS_ANNOTATION, endpoints};

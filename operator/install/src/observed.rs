@@ -86,6 +86,8 @@ pub struct Machine {
     pub(crate) foreign_volume: Option<String>,
     /// State of its firewall, as its node service has reported it.
     pub(crate) firewall: Option<String>,
+    /// Last test of its firewall.
+    pub(crate) firewall_test: Option<firewall::Test>,
     pub(crate) cordoned: bool,
     pub(crate) ready: bool,
     /// CPU that pods can request.
@@ -101,6 +103,11 @@ impl Machine {
 
     pub(crate) fn is_labelled_for_storage(&self) -> bool {
         self.has(STORAGE_LABEL, "true")
+    }
+
+    /// Returns true if its node service has set the firewall's rules.
+    pub(crate) fn has_rules(&self) -> bool {
+        self.firewall.as_ref().is_some_and(|state| state.starts_with(firewall::IN_PLACE))
     }
 
     pub(crate) fn zone(&self) -> Option<&String> {
@@ -123,6 +130,7 @@ impl From<&Node> for Machine {
                 .collect(),
             foreign_volume: foreign_volume(node),
             firewall: node.annotations().get(firewall::ANNOTATION).cloned(),
+            firewall_test: firewall::Test::of(&node.metadata),
             cordoned: node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true),
             ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
             cpu_millis: cpu.and_then(|quantity| scheduling::cpu_millis(&quantity.0)),

@@ -15,8 +15,8 @@ use crate::units::{self, Slot, Stored};
 use crate::upgrade::{self, CONTROL_PLANE, Situation, Step};
 use crate::workloads::{self, Component, PULL, Workload};
 use crate::{
-    Holder, MEMBERS_ANNOTATION, Machine, NodeAction, Observed, Problems, Timers, digest, firewall, members,
-    nodes,
+    Holder, MEMBERS_ANNOTATION, Machine, NodeAction, Observed, Problems, TestStep, Timers, digest, firewall,
+    firewall_tests, members, nodes,
 };
 
 /// Type of the condition that the phase sums up. It is the first of the list.
@@ -38,6 +38,8 @@ pub struct Plan {
     pub member_settings: Option<BTreeMap<String, String>>,
     /// Data of the firewall's ConfigMap, which is written whenever `member_settings` is.
     pub firewall: BTreeMap<String, String>,
+    /// Steps in the tests of the nodes' firewalls. Their failure holds nothing else back.
+    pub firewall_tests: Vec<TestStep>,
     /// Other changes.
     pub actions: Vec<Action>,
     /// Timers for the [memory](crate::Memory) of the next pass.
@@ -102,6 +104,7 @@ pub enum Action {
 #[must_use]
 pub fn plan(observed: &Observed) -> Plan {
     let mut plan = Plan { firewall: firewall::settings(observed), ..plan_installation(observed) };
+    plan.firewall_tests = firewall_tests::steps(observed, &plan.firewall);
     let generation = observed.cluster.metadata.generation.unwrap_or_default();
     let mut conditions = Conditions::new(&plan.status.conditions, generation, observed.now);
     conditions.keep(READY);

@@ -20,13 +20,14 @@ use crate::object::Facts;
 /// sig-storage-lib-external-provisioner, `controller/controller.go`).
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// Labels and annotations that the CSI driver has put on a `Volume` and reads again.
-const DRIVER_KEYS: [&str; 6] = [
+const DRIVER_KEYS: [&str; 7] = [
     "app.kubernetes.io/managed-by",
     "velero.io/exclude-from-backup",
     "basalt.storage/attach",
     "basalt.storage/authentication",
     "basalt.storage/access-mode",
     "basalt.storage/claim",
+    basalt_crds::firewall::EXPOSE_ANNOTATION,
 ];
 
 /// Stored form, as JSON. Fields are only ever added.

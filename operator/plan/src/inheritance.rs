@@ -9,7 +9,8 @@ use crate::claim_record::ClaimRecord;
 /// Label that leaves a volume to the provisioner. Its new PersistentVolume is made by hand.
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 /// Annotations that say how pods attach a volume. The others are about the former claim.
-const ANNOTATIONS: [&str; 2] = ["basalt.storage/attach", "basalt.storage/authentication"];
+const ANNOTATIONS: [&str; 3] =
+    ["basalt.storage/attach", "basalt.storage/authentication", crds::firewall::EXPOSE_ANNOTATION];
 
 /// Returns a merge patch with each label and setting of `former` that the object leaves out. The labels of
 /// the former claim count too, because schedules select by them. No host gets its access back.

@@ -1,5 +1,6 @@
 //! Checks of an installed cluster: its pods and claims, and risks that are no problem yet.
 
+use basalt_crds::firewall::TEST_COMPONENT;
 use basalt_crds::storage_cluster::COMPONENT_LABEL;
 use basalt_model::space;
 use k8s_openapi::api::core::v1::Pod;
@@ -149,7 +150,9 @@ pub(super) fn room(facts: &Facts, findings: &mut Findings) -> Option<()> {
 
 pub(super) fn pods(facts: &Facts, findings: &mut Findings) -> Option<()> {
     let (pods, namespace) = (facts.pods.as_ref()?, &facts.release.as_ref()?.namespace);
-    for pod in pods.iter().filter(|pod| !is_ready(pod) && pod.metadata.deletion_timestamp.is_none()) {
+    // The pod of a firewall's test is never ready. The condition `StorageIsolated` has its outcome.
+    let lasting = pods.iter().filter(|pod| label(*pod, COMPONENT_LABEL) != Some(TEST_COMPONENT));
+    for pod in lasting.filter(|pod| !is_ready(pod) && pod.metadata.deletion_timestamp.is_none()) {
         let Some(why) = why_not_ready(pod) else { continue };
         let remedy = format!("read its events and log with `kubectl -n {namespace} describe pod` and `logs`");
         findings.fail(&format!("pod {}", pod.name_any()), &why, &remedy);

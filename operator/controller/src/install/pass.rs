@@ -8,7 +8,7 @@ use basalt_crds::{
     FIELD_MANAGER, Retention, StorageCluster, StorageClusterStatus, StorageNode, ZONE_LABEL, firewall,
 };
 use basalt_install::repair::RECOVERY_ANNOTATION;
-use basalt_install::{Action, MEMBERS_ANNOTATION, Observed, Plan, RELEASE, digest, failed};
+use basalt_install::{Action, MEMBERS_ANNOTATION, Observed, Plan, RELEASE, TestStep, digest, failed};
 use basalt_model::{FeatureLevel, Mutation};
 use basalt_plan::{Event, EventKind};
 use basalt_telemetry::sentence;
@@ -67,8 +67,12 @@ impl Installer {
             Some(why) => failed(&observed.cluster, plan.status.clone(), why, observed.now),
             None => plan.status.clone(),
         };
+        // Volumes wait for the first test of their node's firewall.
+        let is_known = status.conditions.iter().all(|condition| condition.status != "Unknown");
         let pause = match status.phase {
-            Some(ClusterPhase::Ready) => Duration::from_secs(10),
+            Some(ClusterPhase::Ready) if is_known && plan.firewall_tests.is_empty() => {
+                Duration::from_secs(10)
+            }
             Some(ClusterPhase::Upgrading) => Duration::from_millis(500),
             _ => Duration::from_secs(2),
         };
@@ -188,6 +192,12 @@ impl Installer {
         self.objects.set_data(RELEASE, settings).await?;
         // Its failure must not hold back the pods.
         let firewall = self.objects.set_data(firewall::CONFIG_MAP, plan.firewall).await;
+        for step in plan.firewall_tests {
+            if let Err(error) = self.test_firewall(step).await {
+                tracing::warn!(reason = sentence(&error), "a firewall cannot be tested; will try again");
+                break;
+            }
+        }
         for action in plan.actions {
             self.act(action, &observed.cluster).await?;
         }
@@ -260,6 +270,19 @@ impl Installer {
             }
         }
         Ok(())
+    }
+
+    async fn test_firewall(&self, step: TestStep) -> Result<(), InstallError> {
+        match step {
+            TestStep::Start(pod) => self.objects.apply_evictable(pod).await,
+            TestStep::Remove(name) => self.objects.delete::<Pod>(&name).await,
+            TestStep::Record { node, test } => {
+                let annotations = json!({firewall::TEST_ANNOTATION: json!(test).to_string()});
+                let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
+                self.objects.global::<Node>().patch_metadata(&node, &PatchParams::default(), &patch).await?;
+                Ok(())
+            }
+        }
     }
 
     async fn set_repair_policy(&self, asked: &ReplicationDefaults) -> Result<(), InstallError> {

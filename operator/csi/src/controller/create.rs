@@ -3,6 +3,7 @@
 //! A clone is restored from a temporary snapshot. The snapshot's name follows from the clone's, so a repeated
 //! call finds it.
 
+use basalt_crds::firewall::EXPOSE_ANNOTATION;
 use basalt_crds::replication::Replication;
 use basalt_crds::restore::Restore;
 use basalt_crds::volume::{Topology, VolumePhase};
@@ -16,7 +17,7 @@ use super::objects::{Object, metadata, object_name, title};
 use super::parameters::{ATTACH_ANNOTATION, AUTHENTICATION_ANNOTATION, Parameters, SIDECAR_PREFIX};
 use super::size::Range;
 use super::volumes::CLONED_FROM_ANNOTATION;
-use super::{Call, Defaults, snapshots, volumes};
+use super::{Call, Defaults, shares, snapshots, volumes};
 use crate::capability::Capability;
 use crate::context::Attach;
 use crate::errors::required;
@@ -46,7 +47,12 @@ pub(super) async fn create(
 }
 
 async fn make(call: &Call, wanted: &CreateRequest) -> Result<Volume, Status> {
-    let volume = match call.volumes.earlier(&wanted.name).await? {
+    let earlier = call.volumes.earlier(&wanted.name).await?;
+    let is_share = wanted.capabilities.iter().any(Capability::is_share);
+    if earlier.is_none() && is_share && !wanted.parameters.expose_to_pods {
+        shares::check_firewalls(call).await?;
+    }
+    let volume = match earlier {
         Some(volume) => wanted.check(&volume).map(|()| volume)?,
         None if let Some(Source::Snapshot(source)) = &wanted.source
             && let Some(handle) = Handle::parse(&source.snapshot_id)? =>
@@ -198,6 +204,7 @@ impl CreateRequest {
         let annotations = [
             (ATTACH_ANNOTATION, Some(attach.as_str())),
             (AUTHENTICATION_ANNOTATION, self.parameters.authentication.as_deref()),
+            (EXPOSE_ANNOTATION, self.parameters.expose_to_pods.then_some("true")),
             (CLAIM_ANNOTATION, self.claim.as_deref()),
             (CLONED_FROM_ANNOTATION, self.cloned_from()),
         ];

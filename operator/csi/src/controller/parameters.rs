@@ -11,6 +11,7 @@ use tonic::Status;
 use super::attributes::{self, Attributes};
 use super::objects::Object;
 use crate::context::{ATTACH, AUTHENTICATION, Attach, TRANSPORT, required_proof};
+use crate::exposure;
 
 /// Prefix of the parameters that the sidecars add or keep for themselves.
 pub(super) const SIDECAR_PREFIX: &str = "csi.storage.k8s.io/";
@@ -38,6 +39,7 @@ const NAMES: [&str; 18] = [
     "rebuildBandwidth",
     "replaceAfter",
     "followPod",
+    exposure::PARAMETER,
 ];
 
 /// Checked parameters. The spelling of labels is left to the rules of the `Volume` resource.
@@ -46,6 +48,7 @@ pub(super) struct Parameters {
     pub(super) attach: Attach,
     /// Value of the parameter, unless it requires nothing.
     pub(super) authentication: Option<String>,
+    pub(super) expose_to_pods: bool,
     pub(super) thin: Option<bool>,
     pub(super) encrypted: bool,
     pub(super) cache: Option<bool>,
@@ -130,6 +133,9 @@ impl Parameters {
             }
             "followPod" => {
                 self.replication.follow_pod = value.parse().map_err(|_| "write \"true\" or \"false\"")?
+            }
+            exposure::PARAMETER => {
+                self.expose_to_pods = value.parse().map_err(|_| "write \"true\" or \"false\"")?
             }
             "spreadLabel" => self.replication.spread_label = Some(value.to_owned()),
             "rebuildBandwidth" => {

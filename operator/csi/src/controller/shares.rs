@@ -3,10 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use basalt_crds::firewall::{EXPOSE_ANNOTATION, Test};
 use basalt_crds::share::{Client, NODE_LABEL, Phase, REQUEST_ANNOTATION, Request, State};
 use basalt_crds::{Volume, firewall};
 use basalt_model::Proof;
-use kube::api::ObjectMeta;
+use k8s_openapi::api::core::v1::Node;
+use kube::Api;
+use kube::api::{ListParams, ObjectMeta};
 use serde_json::json;
 use tonic::Status;
 
@@ -15,7 +18,8 @@ use super::objects::{Object, title};
 use super::publish::{MODE_ANNOTATION, await_release, check_usable, node_metadata, outage};
 use crate::capability::{Access, Capability, FileSystem};
 use crate::context::{Attach, READ_ONLY, SHARE_ADDRESS, required_proof};
-use crate::v1;
+use crate::errors::apiserver;
+use crate::{exposure, v1};
 
 /// Value of [`MODE_ANNOTATION`] for a volume whose attachment is that of a server.
 const MODE: &str = "SHARE";
@@ -33,7 +37,38 @@ pub(super) fn check(capability: &Capability, values: &BTreeMap<String, String>) 
     Ok(())
 }
 
-/// Refuses a node that cannot mount a share, or on which every pod could.
+/// Refuses a new share if the pods of any node get around its firewall.
+pub(super) async fn check_firewalls(call: &Call) -> Result<(), Status> {
+    let nodes = Api::<Node>::all(call.kube.clone()).list_metadata(&ListParams::default()).await;
+    let remedy = format!("give the StorageClass the parameter {}: \"true\"", exposure::PARAMETER);
+    nodes.map_err(apiserver)?.iter().try_for_each(|node| check_test(&node.metadata, &remedy))
+}
+
+/// Refuses the first use of a volume as a share, unless the node's firewall has passed its test. A volume
+/// that was a share before goes on, and is listed as a problem.
+fn check_first_use(volume: &Volume, node: &ObjectMeta) -> Result<(), Status> {
+    let has_firewall = node.annotations.as_ref().is_some_and(|all| all.contains_key(firewall::ANNOTATION));
+    if was_last_mode(volume) || exposure::is_accepted(volume) || !has_firewall {
+        return Ok(());
+    }
+    if Test::of(node).is_none() {
+        let node = node.name.as_deref().unwrap_or_default();
+        let message = format!("the firewall of node {node} is not tested yet: see `kubectl describe bsc`");
+        return Err(Status::unavailable(message));
+    }
+    check_test(node, &format!("annotate {} with {EXPOSE_ANNOTATION}=true", title(volume)))
+}
+
+fn check_test(node: &ObjectMeta, remedy: &str) -> Result<(), Status> {
+    let Some(failure) = Test::of(node).and_then(|test| test.outcome.failure()) else { return Ok(()) };
+    Err(Status::failed_precondition(format!(
+        "any pod of node {} could read and write a share, because it gets around the firewall ({failure}): \
+         to accept that, {remedy}",
+        node.name.as_deref().unwrap_or_default()
+    )))
+}
+
+/// Refuses a node that cannot mount a share, or whose firewall has no rules.
 fn check_node(node: &str, metadata: ObjectMeta) -> Result<(), Status> {
     if !metadata.labels.unwrap_or_default().contains_key(NODE_LABEL) {
         return Err(Status::failed_precondition(format!(
@@ -56,13 +91,15 @@ pub(super) async fn publish(
 ) -> Result<v1::ControllerPublishVolumeResponse, Status> {
     let node = &asked.node_id;
     check(capability, &asked.volume_context)?;
-    check_node(node, node_metadata(call, node).await?)?;
+    let metadata = node_metadata(call, node).await?;
+    check_node(node, metadata.clone())?;
     let volume = loop {
         let volume = call.volumes.require(&asked.volume_id).await?;
         let volume = if was_last_mode(&volume) { volume } else { await_release(call, volume).await? };
         let is_known = |volume: &Volume| volume.is_shared() || volume.is_observed();
         let volume = call.volumes.wait(volume, "known to be free", is_known).await?;
         let Some(request) = with_client(&volume, asked, capability)? else { break volume };
+        check_first_use(&volume, &metadata)?;
         if let Some(volume) = store(call, &volume, request).await? {
             break volume;
         }
@@ -218,6 +255,31 @@ mod tests {
             let class = [("authentication".to_owned(), word.to_owned())].into();
             assert_eq!(check(&share(), &class).is_ok(), is_ok);
             assert!(check(&Capability { access: Access::Block, ..share() }, &class).is_ok());
+        }
+    }
+
+    #[test]
+    fn only_a_new_share_needs_a_node_that_has_passed_its_test() {
+        let check = |outcome: Option<&str>, annotations| {
+            let mut node = json!({"annotations": {firewall::ANNOTATION: firewall::IN_PLACE}});
+            if let Some(outcome) = outcome {
+                let test = json!({"outcome": outcome, "settings": "", "due": 0});
+                node["annotations"][firewall::TEST_ANNOTATION] = test.to_string().into();
+            }
+            let volume = json!({"metadata": {"annotations": annotations}, "spec": {"size": "1Gi"}});
+            check_first_use(&serde_json::from_value(volume).unwrap(), &serde_json::from_value(node).unwrap())
+                .map_err(|refusal| refusal.code())
+        };
+        for (outcome, expected) in [
+            (None, Err(Code::Unavailable)),
+            (Some("Reached"), Err(Code::FailedPrecondition)),
+            (Some("Unanswered"), Err(Code::FailedPrecondition)),
+            (Some("Refused"), Ok(())),
+            (Some("Waived"), Ok(())),
+        ] {
+            assert_eq!(check(outcome, json!({})), expected);
+            assert_eq!(check(outcome, json!({MODE_ANNOTATION: MODE})), Ok(()));
+            assert_eq!(check(outcome, json!({EXPOSE_ANNOTATION: "true"})), Ok(()));
         }
     }
 

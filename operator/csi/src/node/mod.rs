@@ -11,6 +11,7 @@ mod fabrics;
 mod file_system;
 mod firewall;
 mod follow;
+mod hidden_keys;
 mod interfaces;
 mod io_queues;
 mod iscsi;

@@ -14,7 +14,7 @@ use super::logins::{self, OwnLogin};
 use super::mounts::{self, Options};
 use super::records::Record;
 use super::system::warn;
-use super::{Node, Result, methods};
+use super::{Node, Result, hidden_keys};
 use crate::capability::{Access, Capability, FileSystem};
 use crate::context::Attach;
 
@@ -144,8 +144,7 @@ async fn prepare(node: &Node, staging: &Staging) -> Result<Record> {
         }
     }
     let attachment = own_attachment(node, name, &volume).await?;
-    let (method, proof) =
-        methods::choose(node, staging.attach, staging.required, volume.spec.replicas).await?;
+    let (method, proof) = hidden_keys::choose(node, staging, &volume).await?;
     // The login of an attempt that timed out stays. A slow target would confirm none of a row of new ones.
     let earlier = earlier.filter(|record| record.method == method).and_then(|record| record.login);
     let login = match logins::sealing_key(&volume) {

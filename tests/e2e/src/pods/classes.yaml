@@ -55,3 +55,15 @@ kind: StorageClass
 metadata: {name: encrypted}
 provisioner: basalt.storage
 parameters: {attach: fuse, trashRetention: "0", node: node-1, thin: "true", encrypted: "true"}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: any-method}
+provisioner: basalt.storage
+parameters: {trashRetention: "0", thin: "true"}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: exposed}
+provisioner: basalt.storage
+parameters: {attach: fuse, trashRetention: "0", thin: "true", exposeToPods: "true"}

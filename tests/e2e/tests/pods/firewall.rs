@@ -2,10 +2,12 @@
 
 use std::fs::{self, File};
 use std::os::fd::AsFd as _;
+use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use basalt_e2e::pods::{BASALT, Claim, Pods, wait_until};
+use basalt_e2e::process::run;
 use basalt_model::Login;
 use basalt_nvmf_auth::SharedKey;
 use basalt_nvmf_host::HostOptions;
@@ -15,9 +17,17 @@ use basalt_nvmf_transport::{HostId, Nqn};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::{Value, json};
 
+use crate::shares::Share;
+
 const NODE: &str = "node-2";
 /// Addresses of that node, and of another.
 const ADDRESSES: [&str; 2] = ["10.77.0.12", "10.77.0.13"];
+/// Rules with which packets pass the firewall unseen, as with a network plugin that routes by eBPF. They have
+/// another port while the firewall's chain runs.
+const BYPASS: &str = "table inet bypass {
+    chain before { type filter hook prerouting priority -91; tcp dport 4420 tcp dport set 14420; }
+    chain after { type filter hook prerouting priority -89; tcp dport 14420 tcp dport set 4420; }
+}";
 
 /// A root pod that has a volume opens no connection to a listener, not even with its node's names and key.
 pub(super) fn keeps_pods_out(pods: &Pods) -> Result<()> {
@@ -37,8 +47,7 @@ pub(super) fn keeps_pods_out(pods: &Pods) -> Result<()> {
 /// record of the node service.
 fn host_of_node(pods: &Pods, volume: &Value) -> Result<TcpHostOptions> {
     let text = |value: &Value| value.as_str().map(str::to_owned).context("a field is missing");
-    let path = format!("run/csi/{}.json", text(&volume["metadata"]["name"])?);
-    let mut record: Value = serde_json::from_slice(&fs::read(pods.nodes().folder(NODE).join(path))?)?;
+    let mut record = record_of(pods, volume)?;
     let login: Login = serde_json::from_value(record["login"]["login"].take())?;
     let id = HostId(text(&record["hostId"])?.parse::<uuid::Uuid>()?.into_bytes());
     let host = HostOptions {
@@ -50,6 +59,11 @@ fn host_of_node(pods: &Pods, volume: &Value) -> Result<TcpHostOptions> {
         host,
         digests: Default::default(),
     })
+}
+
+fn record_of(pods: &Pods, volume: &Value) -> Result<Value> {
+    let path = format!("run/csi/{}.json", volume["metadata"]["name"].as_str().context("no name")?);
+    Ok(serde_json::from_slice(&fs::read(pods.nodes().folder(NODE).join(path))?)?)
 }
 
 /// Returns a process of the pod, and its parent, which runs on the node.
@@ -86,6 +100,55 @@ pub(super) fn follows_its_settings(pods: &Pods) -> Result<()> {
     set(json!({"exempt": ["10.244.3.0/24"]}), false, "Firewalled")?;
     set(json!({"exempt": [], "enabled": false}), true, "Disabled")?;
     set(json!({"enabled": true}), false, "Firewalled")
+}
+
+/// The test finds rules that are set and have no effect. The node then hides its keys, and only shares that
+/// exist or accept the exposure are served.
+pub(super) fn is_bypassed(pods: &Pods) -> Result<()> {
+    let old = Claim::new("old-share");
+    Share::start(pods, old.clone(), &["node-1"])?.retry("node-1", &["put", "note", "kept"])?;
+    let change_rules = |rules: &str| -> Result<()> {
+        pods.nodes().run(NODE, &["nft", rules])?;
+        pods.kubectl(&["annotate", "node", NODE, "basalt.storage/firewall-test-"]).map(drop)
+    };
+    change_rules(BYPASS)?;
+    let checked = while_bypassed(pods, &old);
+    change_rules("delete table inet bypass")?;
+    until_listeners_are(pods, &checked?, false, "Firewalled")?;
+    wait_until("the refused claim is bound", || Claim::new("new-share").volume(pods)).map(drop)
+}
+
+/// Returns the name of a pod on the node.
+fn while_bypassed(pods: &Pods, old: &Claim) -> Result<String> {
+    let claim = Claim { class: "any-method", ..Claim::new("hidden") };
+    let pod = claim.hold(pods, NODE)?;
+    until_listeners_are(pods, &pod, true, "Bypassed")?;
+    let record = record_of(pods, &claim.volume(pods)?)?;
+    ensure!(record["method"] == "fuse" || record["method"] == "ublk", "{}", record["method"]);
+
+    let refused = Claim { access: "ReadWriteMany", ..Claim::new("new-share") };
+    pods.apply(&[refused.manifest()])?;
+    wait_until("the new share is refused", || {
+        let events = pods.kubectl(&["events", "--for=pvc/new-share"])?;
+        ensure!(events.contains("any pod of node node-2") && events.contains("exposeToPods"), "{events}");
+        Ok(())
+    })?;
+    let accepted = Claim { class: "exposed", ..Claim::new("accepted") };
+    Share::start(pods, accepted, &[NODE])?.retry(NODE, &["size"])?;
+    ensure!(Share::start(pods, old.clone(), &["node-1", NODE])?.retry(NODE, &["get", "note"])? == "kept");
+    ensure!(refused.volume(pods).is_err());
+
+    let name = old.volume(pods)?["metadata"]["name"].as_str().context("no name")?.to_owned();
+    for command in ["status", "doctor"] {
+        // Both may end with a status that says that there are problems.
+        let mut plugin = Command::new(pods.nodes().kubeconfig().with_file_name("bin/kubectl-basalt"));
+        plugin.env("KUBECONFIG", pods.nodes().kubeconfig()).arg(command);
+        let said = String::from_utf8(run(plugin, "")?.stdout)?;
+        let exposed: Vec<_> = said.lines().filter(|line| line.contains("ShareExposed")).collect();
+        ensure!(said.contains("Bypassed") && exposed.len() == 1, "{said}");
+        ensure!(said.contains(&name) || said.contains(&old.name), "{said}");
+    }
+    Ok(pod)
 }
 
 /// Waits until the listeners are `open` to a pod or not, and the condition has this reason.

@@ -55,6 +55,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("nightly_the_firewall_follows_its_settings", |pods| {
         leaves_nothing(pods, firewall::follows_its_settings)
     }),
+    ("nightly_a_bypassed_firewall_is_found", |pods| leaves_nothing(pods, firewall::is_bypassed)),
     ("nightly_moving_a_local_volume_survives_kills", |pods| leaves_nothing(pods, moving::a_local_volume)),
     ("nightly_moving_an_image_survives_kills", |pods| leaves_nothing(pods, moving::an_image)),
     ("nightly_import_speed_is_measured", |pods| leaves_nothing(pods, import_speed::measured)),

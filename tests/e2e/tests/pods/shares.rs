@@ -145,7 +145,7 @@ fn serving(pods: &Pods, claim: &Claim, is_right: impl Fn(&State) -> bool) -> Res
     })
 }
 
-struct Share<'a> {
+pub(super) struct Share<'a> {
     pods: &'a Pods,
     claim: Claim,
     /// Address that the nodes were told.
@@ -153,7 +153,7 @@ struct Share<'a> {
 }
 
 impl<'a> Share<'a> {
-    fn start(pods: &'a Pods, claim: Claim, nodes: &[&str]) -> Result<Self> {
+    pub(super) fn start(pods: &'a Pods, claim: Claim, nodes: &[&str]) -> Result<Self> {
         let claim = Claim { access: "ReadWriteMany", ..claim };
         nodes.iter().try_for_each(|node| claim.ask_for(pods, node).map(drop))?;
         let address = wait_until("the claim is published", || {
@@ -176,7 +176,7 @@ impl<'a> Share<'a> {
     }
 
     /// Asks until kube-proxy has the endpoint, and the server's grace period is over.
-    fn retry(&self, node: &str, args: &[&str]) -> Result<String> {
+    pub(super) fn retry(&self, node: &str, args: &[&str]) -> Result<String> {
         wait_until("the server answers", || self.ask(node, args))
     }
 
