@@ -37,6 +37,8 @@ pub enum Authentication {
     Pending,
     /// The node has no secret, and connects only from its addresses.
     Address,
+    /// The node proves a secret by the CHAP of iSCSI.
+    Chap,
     /// The node proves a secret by DH-HMAC-CHAP.
     DhChap,
     /// The node proves a key by TLS, and its traffic is encrypted.

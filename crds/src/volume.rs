@@ -328,8 +328,9 @@ pub struct AttachmentStatus {
     /// `Attaching`: the target may not admit the node yet. `Attached`: the target admits it. `Detaching`: the
     /// node is losing access, and may still write.
     pub state: AttachmentState,
-    /// Way in which the target recognises the node: `DhChap` or `Tls` by a secret, `Address` by its addresses
-    /// alone, `None` by its name alone. `Pending`: it cannot connect until it has staged the volume.
+    /// Way in which the target recognises the node: `Tls`, `DhChap` or `Chap` by a secret, `Address` by its
+    /// addresses alone, `None` by its name alone. `Pending`: it cannot connect until it has staged the
+    /// volume. Only `Tls` encrypts the node's traffic.
     #[serde(default)]
     pub authentication: Authentication,
     /// Addresses from which the node may connect. Absent: any, unless `authentication` is `Pending`.
@@ -531,6 +532,9 @@ pub struct VolumeStatus {
     /// Public key of the operator, to which nodes seal their entries in `spec.logins`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealing_key: Option<String>,
+    /// Feature level of the cluster, from 21 on. Nodes choose the kind of their login by it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<i64>,
     /// True while the volume is safe to format: it was created empty, and was never adopted, opened to
     /// `allowedHosts` or `hostSecrets`, or marked as `initialized`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

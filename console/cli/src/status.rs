@@ -130,19 +130,19 @@ fn lines(unfolded: &[Finding], source: Source, claims: &Claims) -> Value {
 }
 
 fn share_document(share: &Share, claims: &Claims) -> Value {
-    let Share { volume, phase, message, node, pod, address, clients, companion, cause, .. } = share;
+    let Share { volume, phase, message, node, pod, address, clients, companion, cause, traffic, .. } = share;
     json!({
         "volume": volume, "claim": crate::claims::field(claims.named(volume)), "phase": phase,
         "message": message, "node": node, "pod": pod, "address": address, "clients": clients,
-        "companion": companion, "cause": cause,
+        "companion": companion, "cause": cause, "traffic": traffic,
     })
 }
 
 fn print_shares(shares: &[&Share], claims: &Claims) {
-    let mut shown = table(["share", "phase", "server", "address", "clients"]);
-    for Share { volume, phase, node, address, clients, .. } in shares {
+    let mut shown = table(["share", "phase", "server", "address", "clients", "traffic"]);
+    for Share { volume, phase, node, address, clients, traffic, .. } in shares {
         let clients = basalt_problems::some_of(clients);
-        shown.add_row([claims.named(volume).unwrap_or(volume), phase, node, address, &clients]);
+        shown.add_row([claims.named(volume).unwrap_or(volume), phase, node, address, &clients, *traffic]);
     }
     if !shares.is_empty() {
         print_line("");

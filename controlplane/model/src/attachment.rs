@@ -154,6 +154,11 @@ impl AttachmentChange {
         !self.secrets.is_empty() || !self.removed_secrets.is_empty() || !self.logins.is_empty()
     }
 
+    /// Returns true if a login is proved by CHAP.
+    pub(crate) fn has_chap(&self) -> bool {
+        self.logins.values().any(|login| login.proof == Proof::Chap)
+    }
+
     /// Returns the change without files and keys. The versions still tell changes apart.
     #[must_use]
     pub fn redacted(&self) -> Self {

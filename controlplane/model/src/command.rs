@@ -326,6 +326,7 @@ impl Body {
             Body::PutNode { spec, .. } if spec.has_cache() => FeatureLevel::CACHE,
             Body::PutNode { spec, .. } if spec.listens_by(Transport::Iscsi) => FeatureLevel::ISCSI,
             Body::PutNode { spec, .. } if spec.needs_transports() => FeatureLevel::TRANSPORTS,
+            Body::SetAttachments { change, .. } if change.has_chap() => FeatureLevel::RELEASE_0_4,
             Body::SetAttachments { change, .. } if change.is_about_proofs() => FeatureLevel::LOGINS,
             Body::SetAttachments { change, .. } if change.has_sockets() => FeatureLevel::TRANSPORTS,
             Body::SetAttachments { .. } => FeatureLevel::ATTACHMENTS,

@@ -98,7 +98,7 @@ impl Object {
             phase: printable(status["phase"].as_str().unwrap_or("Pending")),
             size: text(spec.get("size").unwrap_or(&status["size"])),
             volume: text(status.get("volume").unwrap_or(&spec["volume"])),
-            share: Share::of(metadata).map(Box::new),
+            share: Share::of(metadata, status).map(Box::new),
             target: text(spec.get("target").unwrap_or(&spec["restore"]["target"])),
             cluster: text(&status["clusterId"]),
             topology: spec["topology"].clone(),

@@ -33,12 +33,14 @@ pub struct Share {
     pub cause: String,
     /// True if its users accept that pods which get around the firewall can use it.
     accepts_exposure: bool,
+    /// Protection of its traffic between machines. The NFS server has no TLS, and its node may have.
+    pub traffic: &'static str,
     term: f64,
     since: Timestamp,
 }
 
 impl Share {
-    pub(crate) fn of(metadata: &Value) -> Option<Self> {
+    pub(crate) fn of(metadata: &Value, status: &Value) -> Option<Self> {
         let state: Value =
             serde_json::from_str(metadata["annotations"]["basalt.storage/share"].as_str()?).ok()?;
         Some(Self {
@@ -52,6 +54,10 @@ impl Share {
             companion: text(&state["companion"]),
             cause: text(&state["cause"]),
             accepts_exposure: metadata["annotations"]["basalt.storage/expose-to-pods"] == "true",
+            traffic: match status["attachments"][0]["authentication"].as_str() {
+                Some("Tls") => "NFS in clear text, volume by TLS",
+                _ => "NFS and volume in clear text",
+            },
             term: state["term"].as_f64().unwrap_or(0.0),
             since: Timestamp::from_second(state["since"].as_i64()?).ok()?,
         })

@@ -47,6 +47,7 @@ pub(crate) fn decode_key(bytes: Vec<u8>) -> Result<LoginKey, WireError> {
 fn encode_login(login: &Login) -> api::Login {
     let proof = match login.proof {
         Proof::None => api::Proof::None,
+        Proof::Chap => api::Proof::Chap,
         Proof::DhChap => api::Proof::DhChap,
         Proof::Tls => api::Proof::Tls,
     };
@@ -62,6 +63,7 @@ fn encode_login(login: &Login) -> api::Login {
 fn decode_login(login: api::Login) -> Result<Login, WireError> {
     let proof = match login.proof() {
         api::Proof::None => Proof::None,
+        api::Proof::Chap => Proof::Chap,
         api::Proof::DhChap => Proof::DhChap,
         api::Proof::Tls => Proof::Tls,
         api::Proof::Unspecified => {

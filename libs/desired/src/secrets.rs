@@ -31,12 +31,14 @@ pub struct Login {
     pub addresses: Option<BTreeSet<IpAddr>>,
 }
 
-/// Way in which an attached host proves its key.
+/// Way in which an attached host proves its key, the weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Proof {
     /// The host has no key.
     None,
+    /// CHAP of iSCSI, from feature level 21 on.
+    Chap,
     /// DH-HMAC-CHAP.
     DhChap,
     /// TLS with a pre-shared key.

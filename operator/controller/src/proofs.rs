@@ -100,6 +100,7 @@ impl ProofReader {
         });
         Proofs {
             sealing_key: Some(self.key.public().to_owned()),
+            level: (level >= FeatureLevel::RELEASE_0_4).then_some(level),
             secrets: names.zip(secrets).collect(),
             logins: logins.collect(),
         }

@@ -30,11 +30,8 @@ pub const CONNECTED_PREFIX: &str = basalt_crds::quiesce::CONNECTED_PREFIX;
 pub fn required_proof(values: &BTreeMap<String, String>) -> Result<Proof, Status> {
     let refusal = match (values.get(AUTHENTICATION).map_or("auto", String::as_str), Attach::of(values)?) {
         ("auto", _) => return Ok(Proof::None),
-        ("required" | "tls", Attach::Iscsi) => {
-            "nodes do not authenticate by iSCSI: leave the parameter authentication out"
-        }
-        ("tls", Attach::NvmeTcp) => "the parameter authentication: tls needs attach: auto, ublk or fuse",
-        ("required", _) => return Ok(Proof::DhChap),
+        ("tls", Attach::Iscsi) => "iSCSI has no TLS: set the parameter authentication to required",
+        ("required", _) => return Ok(Proof::Chap),
         ("tls", _) => return Ok(Proof::Tls),
         (other, _) => &format!("the parameter authentication must be auto, required or tls, not {other:?}"),
     };
@@ -44,7 +41,7 @@ pub fn required_proof(values: &BTreeMap<String, String>) -> Result<Proof, Status
 /// A class's choice of how nodes attach its volumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Attach {
-    /// nvme-tcp if the kernel has it, else ublk.
+    /// nvme-tcp if the kernel has it, else ublk. An encrypted volume prefers the first that has TLS.
     #[default]
     Auto,
     /// The kernel's NVMe/TCP host.

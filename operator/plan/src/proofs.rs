@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use basalt_crds::login::Authentication;
 use basalt_crds::volume::AttachmentStatus;
 use basalt_crds::{self as crds, Status};
-use basalt_model::{AttachmentChange, HostSecret, Login, Proof, Volume};
+use basalt_model::{AttachmentChange, FeatureLevel, HostSecret, Login, Proof, Volume};
 
 use crate::condition_reason::ConditionReason;
 
@@ -19,6 +19,8 @@ pub(crate) const SECRETS_READY: &str = "HostSecretsReady";
 pub struct Proofs {
     /// Public key to which nodes seal their logins; `None` below the feature level of logins.
     pub sealing_key: Option<String>,
+    /// Feature level of the cluster, if nodes are to know it.
+    pub level: Option<FeatureLevel>,
     /// Each Secret of `spec.hostSecrets` by name, or the reason why it cannot be used.
     pub secrets: BTreeMap<String, Result<HostSecret, String>>,
     /// Logins of `spec.logins` that were opened, by NQN.
@@ -124,6 +126,7 @@ pub(crate) fn describe(entry: &mut AttachmentStatus, present: &Volume) {
         (Proof::None, None) => Authentication::None,
         (Proof::None, Some(true)) => Authentication::Pending,
         (Proof::None, Some(false)) => Authentication::Address,
+        (Proof::Chap, _) => Authentication::Chap,
         (Proof::DhChap, _) => Authentication::DhChap,
         (Proof::Tls, _) => Authentication::Tls,
     };

@@ -187,6 +187,7 @@ impl Draft<'_, VolumeStatus> {
         let object = pass.object;
         if let Some(found) = pass.seen.found() {
             self.status.sealing_key.clone_from(&found.proofs.sealing_key);
+            self.status.feature_level = found.proofs.level.map(|level| level.0.into());
             space::of_volume(&mut self.conditions, present.id, found.space.as_ref());
             if let Some((status, reason)) = found.proofs.condition(object, present) {
                 self.set(proofs::SECRETS_READY, status, &reason);

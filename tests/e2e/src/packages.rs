@@ -89,12 +89,24 @@ pub const SHARES: &[Requirement] =
 /// Key store of a long test. Debian has no package of it.
 pub const VAULT: CondaEnvironment = CondaEnvironment(&["vault=1.21.4"]);
 
-/// Returns a folder with Debian 13's `tlshd` and nvme-cli. Those of Debian 12 cannot do TLS.
+/// Returns a folder with Debian 13's `tlshd`, nvme-cli and `keyctl`. Those of Debian 12 cannot do TLS.
 ///
 /// # Errors
 /// As [`unpacked`].
 pub fn tls_tools(say: &mut dyn FnMut(&str)) -> Result<PathBuf, basalt_kube::Error> {
-    unpacked("amd64", "trixie", &["base-files", "ktls-utils", "nvme-cli"], say)
+    unpacked("amd64", "trixie", &["base-files", "keyutils", "ktls-utils", "nvme-cli"], say)
+}
+
+/// Returns a tar archive of the programs of [`tls_tools`], for a guest.
+///
+/// # Errors
+/// As [`unpacked`], or a failure of `tar`.
+pub fn tls_archive(say: &mut dyn FnMut(&str)) -> anyhow::Result<tempfile::NamedTempFile> {
+    let (archive, mut tar) = (tempfile::NamedTempFile::new()?, Command::new("tar"));
+    tar.args(["--create", "--exclude=./usr/share", "--exclude=./var", "--exclude=gconv", "--file"]);
+    tar.arg(archive.path()).arg("--directory").arg(tls_tools(say)?).arg(".");
+    anyhow::ensure!(tar.status()?.success(), "tar cannot pack the tools for TLS");
+    Ok(archive)
 }
 
 /// Returns a folder with the QEMU of Debian 13's backports. The client for vfio-user came with QEMU 10.1.

@@ -51,6 +51,7 @@ const NODE_TOOLS: &[Requirement] = &[
     Requirement { program: "xfs_repair", package: "xfsprogs" },
     Requirement { program: "xfs_growfs", package: "xfsprogs" },
     Requirement { program: "modprobe", package: "kmod" },
+    Requirement { program: "keyctl", package: "keyutils" },
     Requirement { program: "ganesha.nfsd", package: "nfs-ganesha" },
 ];
 /// Ganesha's backend for local file systems, and the table of transports that its RPC library reads.

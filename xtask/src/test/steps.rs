@@ -214,7 +214,7 @@ fn end_to_end(tier: Tier) -> Result<Vec<Step>> {
     let environment = programs_environment()?;
     let steps = steps.map(|(name, what, action, percent)| {
         let needs: &[&str] = match (name, tier) {
-            ("cluster", Tier::Long) => &["guests", "fixture", "qemu"],
+            ("cluster", Tier::Long) => &["guests", "fixture", "qemu", "tlshd"],
             ("pods" | "cluster", _) => &["guests", "fixture"],
             ("up", Tier::Long) => &["guests", "go", "vault"],
             ("doors", Tier::Long) => &["guests", "qemu"],

@@ -31,7 +31,7 @@ pub(super) fn logins(facts: &Facts, findings: &mut Findings) -> Option<()> {
             let (message, remedy) = match (volume.attachments.login(attachment), attachment.vhost) {
                 (Some(_), _) => (
                     "is attached without a secret",
-                    "its kernel, its initiator or iSCSI cannot authenticate; see docs/operate/security.md",
+                    "its kernel cannot authenticate, or it needs a restart of its pods; see docs/operate/security.md",
                 ),
                 (None, true) => {
                     ("has a socket without a secret", "at feature level 13, close and open the socket")

@@ -210,6 +210,7 @@ fn share_facts(share: &Share) -> Markup {
         ("NFS server", html! { (share.node) small { (share.pod) } }),
         ("Address", html! { (share.address) }),
         ("Clients", html! { (share.clients.join(", ")) }),
+        ("Traffic", html! { (share.traffic) }),
         (
             "Last replaced",
             html! { @if share.cause.is_empty() { "never" } @else { "because " (share.cause) } },

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use basalt_desired::{AllowedHosts, AttachedHosts, IQN_PREFIX, Login, Proof, attached_iqn, is_iscsi_name};
 use basalt_host_secret::Host;
-use basalt_iscsi::{Access, InitiatorRule, Initiators, Iqn, IqnError};
+use basalt_iscsi::{Access, Chap, Credential, InitiatorRule, Initiators, Iqn, IqnError};
 use basalt_nvmf_auth::SharedKey;
 use basalt_nvmf_target::{AllowedHosts as TargetHosts, HostRule, Hosts};
 use basalt_nvmf_transport::{HostId, Nqn, NqnError};
@@ -47,12 +47,9 @@ pub(crate) fn iscsi(allowed: &AllowedHosts, attached: &AttachedHosts) -> Result<
     }
     for host in &attached.hosts {
         let name = Iqn::new(&attached_iqn(host.id))?;
-        // A node with a key uses NVMe. Its iSCSI name would be a way around the key.
-        let addresses = attached.logins.get(&host.nqn).and_then(|login| match login.proof {
-            Proof::None => login.addresses.clone(),
-            Proof::DhChap | Proof::Tls => Some(BTreeSet::new()),
-        });
-        access.addresses.extend(addresses.map(|addresses| (name.clone(), addresses)));
+        if let Some(login) = attached.logins.get(&host.nqn) {
+            require_by_iscsi(&mut access, &name, login);
+        }
         let host_id = Some(basalt_scsi::HostId(host.id));
         rules.insert(name, InitiatorRule { host_id, read_only: host.read_only });
     }
@@ -76,7 +73,7 @@ fn by_secret(attached: &AttachedHosts) -> impl Iterator<Item = Host> {
     hosts.filter(|host| attached.hosts.iter().all(|node| node.nqn != host.name()))
 }
 
-/// Makes an attached host keep to its login.
+/// Makes an attached host keep to its login. The name of a host with a key for iSCSI is admitted from nowhere.
 fn require(hosts: &mut Hosts, name: &Nqn, login: &Login) {
     hosts.addresses.extend(login.addresses.clone().map(|addresses| (name.clone(), addresses)));
     let mut keys = login.keys.iter().map(|key| SharedKey(&key.0));
@@ -86,8 +83,20 @@ fn require(hosts: &mut Hosts, name: &Nqn, login: &Login) {
             drop(hosts.credentials.insert(name.clone(), key.for_login(keys.next())))
         }
         (Proof::Tls, Some(key)) => drop(hosts.tls_keys.insert(name.clone(), key.for_tls_login(keys.next()))),
-        (_, None) => drop(hosts.addresses.insert(name.clone(), BTreeSet::new())),
+        (Proof::Chap, _) | (_, None) => drop(hosts.addresses.insert(name.clone(), BTreeSet::new())),
     }
+}
+
+/// The same for iSCSI, where the name of a host with a key for NVMe would be a way around that key.
+fn require_by_iscsi(access: &mut Access, name: &Iqn, login: &Login) {
+    let chap = login.keys.first().filter(|_| login.proof == Proof::Chap).and_then(|key| {
+        let credential = Credential::new(name.as_str(), SharedKey(&key.0).iscsi_secret().as_bytes());
+        credential.and_then(|credential| Chap::new(credential, None)).ok()
+    });
+    let is_admitted = login.proof == Proof::None || chap.is_some();
+    let addresses = if is_admitted { login.addresses.clone() } else { Some(BTreeSet::new()) };
+    access.addresses.extend(addresses.map(|addresses| (name.clone(), addresses)));
+    access.own_chap.extend(chap.map(|chap| (name.clone(), chap)));
 }
 
 #[cfg(test)]
@@ -115,21 +124,23 @@ mod tests {
     }
 
     #[test]
-    fn a_node_with_a_key_cannot_be_claimed_by_iscsi() {
+    fn a_node_with_a_key_cannot_be_claimed_by_the_other_protocol() {
         let (nobody, own) = (AllowedHosts::Listed([].into()), BTreeSet::from([IpAddr::from([10, 0, 0, 1])]));
-        for (proof, keys, expected) in
-            [(Proof::None, vec![], own.clone()), (Proof::DhChap, vec![LoginKey([1; 16])], BTreeSet::new())]
-        {
+        let (key, nowhere) = (vec![LoginKey([1; 16])], BTreeSet::new());
+        for (proof, keys, expected) in [
+            (Proof::None, vec![], [&own, &own]),
+            (Proof::Chap, key.clone(), [&nowhere, &own]),
+            (Proof::DhChap, key, [&own, &nowhere]),
+        ] {
             let login = Login { version: 1, proof, keys, addresses: Some(own.clone()) };
             let attached = AttachedHosts {
                 hosts: vec![AttachedHost { nqn: HOST.into(), id: [3; 16], read_only: false }],
                 logins: [(HOST.to_owned(), login)].into(),
                 ..AttachedHosts::default()
             };
-            assert_eq!(
-                Vec::from_iter(iscsi(&nobody, &attached).unwrap().addresses.into_values()),
-                [expected]
-            );
+            let (hosts, access) = (nvme(&nobody, &attached).unwrap(), iscsi(&nobody, &attached).unwrap());
+            assert_eq!(Vec::from_iter(hosts.addresses.values().chain(access.addresses.values())), expected);
+            assert_eq!(access.own_chap.len(), usize::from(proof == Proof::Chap));
         }
     }
 }

@@ -55,6 +55,11 @@ impl SharedKey<'_> {
         self.login_secret().expose()
     }
 
+    /// CHAP secret of an attached host that uses iSCSI: 32 hexadecimal digits.
+    pub fn iscsi_secret(self) -> Zeroizing<String> {
+        Zeroizing::new(hex::encode(&self.derive("iscsi secret")[..16]))
+    }
+
     /// Key of an attached host that uses TLS. A target accepts that of `other` too.
     pub fn for_tls_login(self, other: Option<Self>) -> TlsKeys {
         TlsKeys { previous_key: other.map(|other| other.for_tls().1.key), ..self.for_tls().1 }
@@ -94,6 +99,7 @@ mod tests {
             *SharedKey(&[7; 16]).login_text(),
             "DHHC-1:00:L3gOg2IVV51PmzIHVLlVcGCSXLvydgyHqjhU+sI4B12mPXLg:"
         );
+        assert_eq!(*SharedKey(&[7; 16]).iscsi_secret(), "bb34e1472c17f0ea24ae8868005ae895");
         assert_eq!(
             credentials.controller_secret,
             "DHHC-1:00:fSQpF7m9SGqSYP03ocpYdWSvIU6l39/XIdub5rIGi3jgYYf4:".parse().ok()

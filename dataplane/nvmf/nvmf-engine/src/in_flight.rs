@@ -237,14 +237,13 @@ impl InFlight {
         true
     }
 
-    /// Notes how much of a command's data has come.
-    pub(crate) fn note_data(&mut self, slot: usize, received: u32, intact: bool) -> DataProgress {
+    /// Notes how much of a command's data has come. `damage` is the status for data that is not intact.
+    pub(crate) fn note_data(&mut self, slot: usize, received: u32, damage: Option<Status>) -> DataProgress {
         let command = &mut self.table[slot];
         command.state = match command.state {
             State::Failed { status, .. } => State::Failed { received, status },
             State::Draining { .. } => State::Draining { received },
-            _ if !intact => State::Failed { received, status: Status::TRANSIENT_TRANSPORT },
-            _ => State::Receiving { received },
+            _ => damage.map_or(State::Receiving { received }, |status| State::Failed { received, status }),
         };
         if received < command.length {
             return DataProgress::Partial;

@@ -154,7 +154,7 @@ impl QueuePair {
     pub fn damaged_command(&mut self, sqe: &Sqe, transport: &mut impl Transport) -> Result<(), QueueFull> {
         if let Some(slot) = self.accept(sqe, transport)? {
             self.in_flight.table.remove(slot);
-            self.skip(sqe, Status::TRANSIENT_TRANSPORT, transport);
+            self.skip(sqe, self.queue.status_of_damage(), transport);
         }
         Ok(())
     }
@@ -426,7 +426,8 @@ impl QueuePair {
         context: &mut Context<'_, T>,
     ) {
         let slot = usize::from(tag);
-        match self.in_flight.note_data(slot, received, intact) {
+        let damage = (!intact).then(|| self.queue.status_of_damage());
+        match self.in_flight.note_data(slot, received, damage) {
             DataProgress::Partial => {}
             DataProgress::Failed(status) => self.fail(slot, status, context.transport),
             DataProgress::Complete => match self.in_flight.table[slot].work {

@@ -15,9 +15,9 @@ use basalt_nvme_wire::log::AnaState;
 use basalt_nvme_wire::opcode::{Admin, Io};
 use basalt_nvme_wire::{Cqe, Fuse, ReadWrite, Sgl, Sqe, Status};
 use basalt_nvmf_target::{
-    AllowedHosts, NamespaceIdentity, Nsid, Queue, SubsystemConfig, Target, TargetOptions,
+    AllowedHosts, HostRule, NamespaceIdentity, Nsid, Queue, SubsystemConfig, Target, TargetOptions,
 };
-use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportKind, TransportLimits};
+use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn, TransportKind, TransportLimits};
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{Reactor, ReactorOptions};
 use uuid::Uuid;
@@ -90,6 +90,10 @@ const IO: usize = 1;
 
 impl Host {
     fn new(pool_bytes: usize) -> Self {
+        Self::allowed_by(AllowedHosts::Any, pool_bytes)
+    }
+
+    fn allowed_by(allowed: AllowedHosts, pool_bytes: usize) -> Self {
         let options = ReactorOptions { buffer_bytes: pool_bytes, ..ReactorOptions::default() };
         let reactor = Reactor::new(Box::new(RealDriver::new().unwrap()), &options);
         let target = Target::new(TargetOptions::default());
@@ -100,7 +104,7 @@ impl Host {
             model: "Basalt volume".to_owned(),
             controller_ids: ControllerIdRange::ALL,
         };
-        target.add_subsystem(config, AllowedHosts::Any).unwrap();
+        target.add_subsystem(config, allowed).unwrap();
         let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };
         let ram = RamDevice::new("ram", Uuid::nil(), BlockSize::B512, 1 << 20).unwrap();
         let limiter = Arc::<Limiter>::default();
@@ -225,14 +229,23 @@ fn data_is_pulled_for_writes_and_pushed_for_reads() {
 
 #[test]
 fn damaged_data_and_damaged_capsules_reach_no_device() {
-    let mut host = Host::new(16 << 20);
+    damage_is_refused(Host::new(16 << 20), Status::TRANSIENT_TRANSPORT);
+}
+
+#[test]
+fn an_attached_host_gets_a_path_error_for_damage() {
+    let rule = HostRule { id: Some(HostId([5; 16])), ..HostRule::default() };
+    let allowed = AllowedHosts::Only([(Nqn::new(HOST).unwrap(), rule)].into());
+    damage_is_refused(Host::allowed_by(allowed, 16 << 20), Status::INTERNAL_PATH_ERROR);
+}
+
+fn damage_is_refused(mut host: Host, damaged: Status) {
     host.send(IO, &command(Io::Write, 1, on_host(512)), &[]);
     let requested = host.requested();
     host.deliver(requested[0], 9, false);
     let capsule = command(Io::Write, 2, Sgl::InCapsule { offset: 0, length: 512 });
     host.with(IO, |pair, context| pair.damaged_command(&capsule, context.transport)).unwrap();
     host.send(IO, &command(Io::Read, 3, on_host(512)), &[]);
-    let damaged = Status::TRANSIENT_TRANSPORT;
     assert_eq!(host.ended(IO), [(1, damaged), (2, damaged), (3, Status::SUCCESS)]);
     assert_eq!(host.memory[IO].data[0].to_vec(), [0; 512]);
 }

@@ -245,6 +245,20 @@ impl Queue {
         matches!(self.role, Role::Io(_))
     }
 
+    /// Status of a command whose data does not match its digest.
+    ///
+    /// A program may change its buffer during each attempt. Linux repeats a command five times, but without
+    /// limit after a path error (`nvme_decide_disposition` in drivers/nvme/host/core.c). So attached hosts,
+    /// whose rule has an identifier, get a path error instead of the status of the specification.
+    pub fn status_of_damage(&self) -> Status {
+        match &self.role {
+            Role::Io(queue) if queue.link.rule.id.is_some() && !self.serves_member() => {
+                Status::INTERNAL_PATH_ERROR
+            }
+            _ => Status::TRANSIENT_TRANSPORT,
+        }
+    }
+
     /// The controller's identifier once connected.
     pub fn controller_id(&self) -> Option<ControllerId> {
         match &self.role {

@@ -258,8 +258,10 @@ mod tests {
 
     #[test]
     fn a_class_cannot_require_a_proof_that_its_nodes_cannot_give() {
-        for (attach, authentication) in [("iscsi", "required"), ("iscsi", "tls"), ("nvme-tcp", "tls")] {
-            assert!(parse(json!({"attach": attach, "authentication": authentication})).is_err());
+        for (attach, word, is_valid) in
+            [("iscsi", "required", true), ("iscsi", "tls", false), ("nvme-tcp", "tls", true)]
+        {
+            assert_eq!(parse(json!({"attach": attach, "authentication": word})).is_ok(), is_valid);
         }
     }
 

@@ -17,7 +17,7 @@ use tonic::Status;
 use super::methods::Method;
 use super::records::Record;
 use super::system::{cannot, warn};
-use super::{Node, Result, fabrics, iscsi, logins, paths};
+use super::{Node, Result, fabrics, iscsi, kernel_tls, logins, paths};
 
 /// State of a connection, with its device.
 #[derive(Debug, PartialEq, Eq)]
@@ -203,7 +203,8 @@ async fn set_paths(node: &Node, record: &Record, volume: &Volume) -> Result<()> 
 /// Brings the login up to date: in the record, then at the host, then in the `Volume`.
 async fn renew_login(node: &Node, record: &mut Record, volume: &Volume) -> Result<()> {
     let Some(own) = &record.login else { return Ok(()) };
-    let renewed = Record { login: Some(own.renewed(node, volume).await?), ..record.clone() };
+    let takes_key = record.method != Method::NvmeTcp || fabrics::takes_key(record)?;
+    let renewed = Record { login: Some(own.renewed(node, volume, takes_key).await?), ..record.clone() };
     if renewed != *record {
         node.records.put(&renewed)?;
         node.records.step_done(&record.volume, "renewed");
@@ -218,7 +219,7 @@ async fn renew_login(node: &Node, record: &mut Record, volume: &Volume) -> Resul
 }
 
 fn initiator_key(record: &Record) -> Option<Key> {
-    record.key().map(|(proof, key)| if proof == Proof::Tls { Key::Tls(key) } else { Key::DhChap(key) })
+    record.key_for(Proof::Tls).map(Key::Tls).or(record.key_for(Proof::DhChap).map(Key::DhChap))
 }
 
 /// Removes the device, the record and the annotation. The caller holds the connection lock.
@@ -229,7 +230,7 @@ async fn tear_down(node: &Node, volume: &str) -> Result<()> {
                 node.records.put(&Record { ending: true, ..record.clone() })?;
                 iscsi::detach(&record)?;
             }
-            Method::NvmeTcp => fabrics::detach(&record)?,
+            Method::NvmeTcp => fabrics::detach(&record).and_then(|()| kernel_tls::forget(&record))?,
             _ => node.initiator.detach(volume).await.map_err(refusal)?,
         }
         node.records.step_done(volume, "disconnected");

@@ -11,14 +11,15 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use basalt_model::Proof;
 use basalt_nvmf_auth::SharedKey;
 use basalt_nvmf_transport::{Endpoint, TransportKind};
 use tonic::Status;
 
-use super::Result;
 use super::paths::{Choice, NodePaths, adopt};
 use super::records::Record;
 use super::system::{attribute, cannot, if_present, names_in, reach, wait_for, warn};
+use super::{Result, kernel_tls};
 
 const FABRICS: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";
@@ -53,6 +54,11 @@ pub(super) fn can_authenticate() -> bool {
     is_found
 }
 
+/// Returns true if this machine has an RDMA device.
+pub(super) fn has_rdma() -> Result<bool> {
+    Ok(!names_in(Path::new(RDMA_DEVICES))?.is_empty())
+}
+
 /// Returns true if this kernel's devices cannot change their path.
 pub(super) fn is_single_path() -> bool {
     !has_multipath(Path::new("/sys/module/nvme_core/parameters"))
@@ -69,6 +75,7 @@ fn has_multipath(parameters: &Path) -> bool {
 
 /// Connects a volume and waits for its device. One working path is enough.
 pub(super) fn attach(record: &Record, nodes: &[NodePaths], io_queues: u16) -> Result<()> {
+    kernel_tls::set_key(record)?;
     let connected = set_paths(record, nodes, io_queues);
     if controllers(record)?.is_empty() {
         connected?;
@@ -156,7 +163,7 @@ fn transport(
     dial: impl Fn(Endpoint) -> Result<()>,
 ) -> Result<TransportKind> {
     let has_rdma =
-        Path::new("/sys/module/nvme_rdma").exists() && !names_in(Path::new(RDMA_DEVICES))?.is_empty();
+        record.key_for(Proof::Tls).is_none() && Path::new("/sys/module/nvme_rdma").exists() && has_rdma()?;
     let (deadline, mut is_up) = (Instant::now() + RDMA_RECONNECT_TIMEOUT, false);
     loop {
         let known: Vec<_> =
@@ -213,10 +220,17 @@ pub(super) fn is_live(record: &Record) -> Result<bool> {
     Ok(controllers(record)?.iter().any(|controller| controller.is_live() && !controller.is_standby()))
 }
 
-/// Gives the record's key to the controllers that have another. Each then authenticates again while I/O goes
-/// on (`nvme_ctrl_dhchap_secret_store` in sysfs.c).
+/// Returns true if the key may be replaced now. Linux removes a controller whose TLS key vanishes within a
+/// handshake (`nvme_tcp_tls_done` in tcp.c, `nvmf_should_reconnect` in fabrics.c).
+pub(super) fn takes_key(record: &Record) -> Result<bool> {
+    Ok(record.key_for(Proof::Tls).is_none() || controllers(record)?.iter().all(Controller::is_live))
+}
+
+/// Gives the record's key to the kernel. With DH-HMAC-CHAP, each controller that had another authenticates
+/// again while I/O goes on (`nvme_ctrl_dhchap_secret_store` in sysfs.c).
 pub(super) fn set_key(record: &Record) -> Result<()> {
-    let Some(secret) = record.key().map(|(_, key)| SharedKey(&key.0).login_text()) else { return Ok(()) };
+    let Some(key) = record.key_for(Proof::DhChap) else { return kernel_tls::set_key(record) };
+    let secret = SharedKey(&key.0).login_text();
     let mut outdated =
         controllers(record)?.into_iter().filter(|one| attribute(&one.0, "dhchap_secret") != *secret);
     outdated.try_for_each(|controller| controller.set("dhchap_secret", &secret))
@@ -244,9 +258,21 @@ fn connect(record: &Record, path: Endpoint, io_queues: u16, keep_alive_s: u8) ->
         path.address.ip(),
         path.address.port()
     );
-    if let Some((_, key)) = record.key() {
+    if let Some(key) = record.key_for(Proof::DhChap) {
         options.extend([",dhchap_secret=", &SharedKey(&key.0).login_text()]);
     }
+    if record.key_for(Proof::Tls).is_some() {
+        options.push_str(",tls");
+    } else if path.transport == TransportKind::Tcp {
+        // With a data digest, Linux keeps pages of its cache stable while they are written
+        // (`BLK_FEAT_STABLE_WRITES` in core.c).
+        options.push_str(",hdr_digest,data_digest");
+    }
+    create_controller(&options)
+}
+
+/// Creates a controller, and returns once it is connected.
+pub(super) fn create_controller(options: &str) -> io::Result<()> {
     File::options().read(true).write(true).open(FABRICS)?.write_all(options.as_bytes())
 }
 

@@ -25,7 +25,7 @@ const TEST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the method of the class, or one with a hidden key if the node needs that.
 pub(super) async fn choose(node: &Node, staging: &Staging, volume: &Volume) -> Result<(Method, Proof)> {
-    let by = async |attach| methods::choose(node, attach, staging.required, volume.spec.replicas).await;
+    let by = async |attach| methods::choose(node, attach, staging.required, volume).await;
     let candidates: &[Attach] = match staging.attach {
         Attach::Ublk | Attach::Fuse => return by(staging.attach).await,
         Attach::Auto | Attach::NvmeTcp => &[Attach::Ublk, Attach::Fuse],

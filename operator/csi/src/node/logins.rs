@@ -33,7 +33,12 @@ pub(super) struct OwnLogin {
 impl OwnLogin {
     /// Makes the login of a new connection.
     pub(super) async fn new(node: &Node, volume: &Volume, proof: Proof) -> Result<Self> {
-        let keys = if proof == Proof::None { Vec::new() } else { vec![new_key()?, new_key()?] };
+        let keys = match proof {
+            Proof::None => Vec::new(),
+            // iscsid keeps a session's secret for its later logins, so that key is never replaced.
+            Proof::Chap => vec![new_key()?],
+            Proof::DhChap | Proof::Tls => vec![new_key()?, new_key()?],
+        };
         let version = next_version(highest_known(node, volume));
         let login = Login { version, proof, keys, addresses: addresses(node, volume).await? };
         Ok(Self { login, rotated: SystemTime::now() })
@@ -42,15 +47,16 @@ impl OwnLogin {
     /// Returns true if the key is old enough to be replaced. A clock that went back makes it so.
     pub(super) fn is_due(&self, node: &Node) -> bool {
         let is_older = |interval| self.rotated.elapsed().ok().is_none_or(|age| age >= interval);
-        !self.login.keys.is_empty() && node.rotation_interval.is_some_and(is_older)
+        self.login.keys.len() > 1 && node.rotation_interval.is_some_and(is_older)
     }
 
-    /// Returns the login for the present time and addresses. The key changes only to one that is confirmed.
-    /// An address stays until then, so that an interface may go down and up without the control plane.
-    pub(super) async fn renewed(&self, node: &Node, volume: &Volume) -> Result<Self> {
+    /// Returns the login for the present time and addresses. The key changes only to one that is confirmed,
+    /// and only if the host `takes_key` now. An address stays until then, so that an interface may go down
+    /// and up without the control plane.
+    pub(super) async fn renewed(&self, node: &Node, volume: &Volume, takes_key: bool) -> Result<Self> {
         let mut next = self.clone();
         next.login.addresses = addresses(node, volume).await?;
-        if self.is_due(node) && self.is_confirmed(node, volume) {
+        if takes_key && self.is_due(node) && self.is_confirmed(node, volume) {
             next.login.keys = self.login.keys.last().copied().into_iter().chain([new_key()?]).collect();
             next.rotated = SystemTime::now();
         } else if let (Some(now), Some(before)) = (&mut next.login.addresses, &self.login.addresses)

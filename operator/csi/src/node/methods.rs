@@ -1,11 +1,12 @@
 //! The ways to attach a volume, and the probe for them.
 
+use basalt_crds::Volume;
 use basalt_initiator::protocol::VERSION_WITH_KEYS;
-use basalt_model::Proof;
+use basalt_model::{FeatureLevel, Proof};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use super::{Node, Result, fabrics, iscsi, system};
+use super::{Node, Result, fabrics, iscsi, kernel_tls, system};
 use crate::context::Attach;
 
 /// Kernel interface behind a volume's device.
@@ -40,11 +41,18 @@ impl Method {
     }
 
     /// Returns the strongest proof that the method can give on this node, and the remedy if that is too weak.
-    async fn strongest_proof(self, node: &Node) -> (Proof, &'static str) {
+    async fn strongest_proof(self, node: &Node, volume: &Volume) -> (Proof, &'static str) {
+        // After a rollback, release 0.3.0 would know neither CHAP nor the kernel's TLS.
+        let level = volume.status.as_ref().and_then(|status| status.feature_level);
+        let has_level = level >= Some(FeatureLevel::RELEASE_0_4.0.into());
         match self {
-            // iscsiadm takes a secret only on its command line.
-            Self::Iscsi => (Proof::None, "it does not authenticate"),
-            Self::NvmeTcp if fabrics::can_authenticate() => (Proof::DhChap, "it is not used with TLS"),
+            Self::Iscsi if has_level => (Proof::Chap, "it has no TLS"),
+            Self::Iscsi => (Proof::None, "CHAP needs feature level 21: see `kubectl get bsc`"),
+            Self::NvmeTcp if has_level && kernel_tls::is_usable() => (Proof::Tls, ""),
+            Self::NvmeTcp if fabrics::can_authenticate() => (
+                Proof::DhChap,
+                "TLS needs feature level 21, Linux 6.12 with CONFIG_NVME_TCP_TLS, and tlshd on the node",
+            ),
             Self::NvmeTcp => (Proof::None, "the kernel cannot authenticate: it needs CONFIG_NVME_HOST_AUTH"),
             // An initiator that does not answer fails the attachment, which must not go on without a key.
             Self::Ublk | Self::Fuse => match node.initiator.offer().await {
@@ -82,13 +90,15 @@ pub(super) fn load_modules() {
     }
 }
 
-/// Returns the best method that the class allows and the node has, for a volume with this number of replicas,
-/// and the proof that it is to give.
+/// Returns the best method that the class allows and the node has, and the proof that it is to give.
+///
+/// A method gives its strongest proof, except that RDMA, which has no TLS, is not given up for it. For an
+/// encrypted volume, TLS outranks both RDMA and the order of the methods.
 pub(super) async fn choose(
     node: &Node,
     choice: Attach,
     required: Proof,
-    replicas: i32,
+    volume: &Volume,
 ) -> Result<(Method, Proof)> {
     let is_single_path = fabrics::is_single_path();
     let allowed: &[Method] = match choice {
@@ -100,19 +110,33 @@ pub(super) async fn choose(
         Attach::Fuse => &[Method::Fuse],
         Attach::Iscsi => &[Method::Iscsi],
     };
-    let mut reasons = Vec::new();
+    let spec = &volume.spec;
+    let has_rdma = volume.status.iter().any(|status| !status.rdma_paths.is_empty()) && fabrics::has_rdma()?;
+    let keeps_rdma = has_rdma && !spec.encrypted && required < Proof::Tls;
+    let (mut reasons, mut without_tls) = (Vec::new(), None);
     for method in allowed {
-        let cannot_fail_over = (*method == Method::NvmeTcp && is_single_path && replicas > 1)
+        let cannot_fail_over = (*method == Method::NvmeTcp && is_single_path && spec.replicas > 1)
             .then(|| "replicas need native NVMe multipath: boot with nvme_core.multipath=Y".to_owned());
         let reason = match method.why_unusable(node).await.or(cannot_fail_over) {
             Some(reason) => reason,
-            None => match method.strongest_proof(node).await {
+            None => match method.strongest_proof(node, volume).await {
                 (strongest, remedy) if strongest < required => remedy.to_owned(),
-                // TLS costs CPU for each byte, so it is used only where it is required.
-                (strongest, _) => return Ok((*method, strongest.min(Proof::DhChap).max(required))),
+                (Proof::Tls, _)
+                    if keeps_rdma && (*method != Method::NvmeTcp || fabrics::can_authenticate()) =>
+                {
+                    return Ok((*method, Proof::DhChap));
+                }
+                (strongest, _) if strongest < Proof::Tls && spec.encrypted => {
+                    without_tls.get_or_insert((*method, strongest));
+                    continue;
+                }
+                (strongest, _) => return Ok((*method, strongest)),
             },
         };
         reasons.push(format!("{}: {reason}", method.as_str()));
+    }
+    if let Some(chosen) = without_tls {
+        return Ok(chosen);
     }
     if choice != Attach::Fuse {
         reasons.push("a StorageClass with the parameter `attach: fuse` works on every kernel".to_owned());

@@ -15,6 +15,7 @@ mod hidden_keys;
 mod interfaces;
 mod io_queues;
 mod iscsi;
+mod kernel_tls;
 mod locks;
 mod logins;
 mod methods;

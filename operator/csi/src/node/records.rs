@@ -48,6 +48,11 @@ impl Record {
         let login = &self.login.as_ref()?.login;
         Some((login.proof, *login.keys.first()?))
     }
+
+    /// Returns the key that the host uses, if it proves it in this way.
+    pub(super) fn key_for(&self, proof: Proof) -> Option<LoginKey> {
+        self.key().filter(|(own, _)| *own == proof).map(|(_, key)| key)
+    }
 }
 
 pub(super) struct Records {

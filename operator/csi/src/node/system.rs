@@ -1,6 +1,7 @@
 //! Threads, waits, files and programs, with errors as gRPC statuses.
 
 use std::ffi::OsStr;
+use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -96,6 +97,12 @@ pub(super) fn run(
 pub(super) fn output_of(program: &str, command: &mut Command, tolerated: &[i32]) -> Result<String> {
     let output = command.env("LC_ALL", "C").output().map_err(cannot("run", Path::new(program)))?;
     check_output(program, &output, tolerated)
+}
+
+/// Runs a command like [`output_of`] with `input`, which must fit into a pipe.
+pub(super) fn output_for(program: &str, command: &mut Command, input: &[u8]) -> Result<String> {
+    let filled = io::pipe().and_then(|(reader, mut writer)| writer.write_all(input).map(|()| reader));
+    output_of(program, command.stdin(filled.map_err(cannot("run", Path::new(program)))?), &[])
 }
 
 /// Runs a command like [`output_of`], but kills it and returns `None` once `is_cancelled`. Its output must

@@ -2,12 +2,10 @@
 
 use std::cell::RefCell;
 use std::fs::File;
-use std::process::Command;
 use std::time::Duration;
 
 use basalt_e2e::guest::{Guest, Image, Kernel};
 use basalt_e2e::packages;
-use basalt_e2e::process::{run, succeeded};
 use basalt_e2e::programs::Serve;
 use rstest::rstest;
 
@@ -112,11 +110,7 @@ fn nightly_linux_and_basalt_authenticate_each_other() {
 #[ignore = "boots a guest and needs built programs; cargo xtask test --full runs it"]
 fn nightly_linux_and_basalt_speak_tls_to_each_other() {
     let say = &mut |text: &str| eprintln!("{text}");
-    let (image, tools) = (Image::ensure(say).unwrap(), packages::tls_tools(say).unwrap());
-    let (archive, mut tar) = (tempfile::NamedTempFile::new().unwrap(), Command::new("tar"));
-    tar.args(["--create", "--exclude=./usr/share", "--exclude=./var", "--exclude=gconv", "--file"]);
-    tar.arg(archive.path()).arg("--directory").arg(tools).arg(".");
-    succeeded("tar", &run(tar, "").unwrap()).unwrap();
+    let (image, archive) = (Image::ensure(say).unwrap(), packages::tls_archive(say).unwrap());
     let guest = Guest::new(&image).memory_mib(2048).env("ADDRESS", "127.0.0.1").env("PORT", "4420");
     let outcome = (guest.program("basaltd").unwrap().program("kubectl-basalt").unwrap())
         .file("tools.tar", archive.path())

@@ -34,7 +34,7 @@ pub(super) fn keeps_pods_out(pods: &Pods) -> Result<()> {
     let claim = Claim::new("walled");
     let pod = claim.hold(pods, NODE)?;
     let volume = claim.volume(pods)?;
-    ensure!(volume["status"]["attachments"][0]["authentication"] == "DhChap", "{}", volume["status"]);
+    ensure!(volume["status"]["attachments"][0]["authentication"] == "Tls", "{}", volume["status"]);
     until_listeners_are(pods, &pod, false, "Firewalled")?;
     let (host, [in_pod, on_node]) = (host_of_node(pods, &volume)?, processes(pods, &pod)?);
     connect_as(on_node, &host).context("the copy of the node's login does not work on the node")?;
@@ -43,15 +43,15 @@ pub(super) fn keeps_pods_out(pods: &Pods) -> Result<()> {
     Ok(())
 }
 
-/// Returns all that sysfs shows of a kernel's connection. These nodes attach by FUSE, so it is taken from the
-/// record of the node service.
+/// Returns all that a pod can learn of a kernel's connection. These nodes attach by FUSE, so it is taken from
+/// the record of the node service.
 fn host_of_node(pods: &Pods, volume: &Value) -> Result<TcpHostOptions> {
     let text = |value: &Value| value.as_str().map(str::to_owned).context("a field is missing");
     let mut record = record_of(pods, volume)?;
     let login: Login = serde_json::from_value(record["login"]["login"].take())?;
     let id = HostId(text(&record["hostId"])?.parse::<uuid::Uuid>()?.into_bytes());
     let host = HostOptions {
-        credentials: Some(Arc::new(SharedKey(&login.keys[0].0).for_login(None))),
+        tls: Some(Arc::new(SharedKey(&login.keys[0].0).for_tls_login(None))),
         ..HostOptions::new(Nqn::new(&text(&record["nqn"])?)?, Nqn::new(&text(&record["hostNqn"])?)?, id)
     };
     Ok(TcpHostOptions {

@@ -1,7 +1,7 @@
 """A small NFS 4.1 client (RFC 8881), for machines whose kernel has none. Debian's libnfs speaks only 4.0.
 
 usage: nfs_client.py ADDRESS (put FILE TEXT | get FILE | remove FILE | size | append FILE FIFO
-                              | stream FILE MIB)
+                              | stream FILE MIB | change FILE ATTRIBUTE)
 """
 
 import os
@@ -13,7 +13,7 @@ import time
 
 CLOSE, GETATTR, GETFH, LOCK, OPEN, PUTFH, PUTROOTFH, READ, WRITE = 4, 9, 10, 12, 18, 22, 24, 25, 38
 EXCHANGE_ID, CREATE_SESSION, DESTROY_SESSION, SEQUENCE = 42, 43, 44, 53
-COMMIT, LOCKU, REMOVE, DESTROY_CLIENTID, RECLAIM_COMPLETE = 5, 14, 28, 57, 58
+COMMIT, LOCKU, LOOKUP, REMOVE, SETATTR, DESTROY_CLIENTID, RECLAIM_COMPLETE = 5, 14, 15, 28, 34, 57, 58
 # NFS4ERR_DELAY and NFS4ERR_GRACE, after which a client tries again.
 LATER = (10008, 10013)
 SPACE_TOTAL, UNSTABLE, FILE_SYNC, CONFIRMED = 44, 0, 2, 1 << 31
@@ -72,9 +72,9 @@ class Client:
         slot = words(SEQUENCE) + self.session + words(self.sequence, 0, 0, 0)
         return self.compound(slot, start, *operations)[60:]
 
-    def open(self, name: str) -> None:
+    def open(self, name: str, attributes: bytes = bytes(8)) -> None:
         """Opens or creates the file, or reclaims it if it was open."""
-        how = words(0, 1, 0) if self.handle else words(1, 0, 0, 0, 0) + opaque(name.encode())
+        how = words(0, 1, 0) if self.handle else words(1, 0) + attributes + words(0) + opaque(name.encode())
         reply = self.call(words(OPEN, 0, 3, 0) + self.id + opaque(b"open") + how, words(GETFH))
         handle = reply[16:].split(words(GETFH, 0), 1)[1]
         self.state, self.handle = reply[:16], handle[4 : 4 + number(handle[:4])]
@@ -143,6 +143,21 @@ def write_and_read(client: Client, size: int) -> None:
     print([round(size / seconds / 1e6, 1) for seconds in (synced - began, time.monotonic() - synced)])
 
 
+def change(client: Client, name: str, attribute: str) -> None:
+    """Sets one attribute of a file to a fixed value. `open` empties the file as O_TRUNC does."""
+    # Each is the bitmap and the value of a fattr4.
+    attributes = {
+        "size": words(1, 1 << 4) + opaque(words(0, 1)),
+        "mode": words(2, 0, 1 << 1) + opaque(words(0o400)),
+        "owner": words(2, 0, 1 << 4) + opaque(opaque(b"7")),
+        "time": words(2, 0, 1 << 22) + opaque(words(1, 0, 1000, 0)),
+    }
+    if attribute == "open":
+        client.open(name, words(1, 1 << 4) + opaque(words(0, 0)))
+    else:
+        client.call(words(LOOKUP) + opaque(name.encode()), words(SETATTR) + bytes(16) + attributes[attribute])
+
+
 def main(address: str, verb: str, name: str = "", text: str = "") -> None:
     client = Client(address)
     client.connect()
@@ -153,6 +168,9 @@ def main(address: str, verb: str, name: str = "", text: str = "") -> None:
             return
         if verb == "remove":
             client.call(words(REMOVE) + opaque(name.encode()))
+            return
+        if verb == "change":
+            change(client, name, text)
             return
         client.open(name)
         if verb == "put":

@@ -25,6 +25,7 @@ pub(super) fn two_nodes(pods: &Pods) -> Result<()> {
     let status: Value = serde_json::from_str(&pods.basalt(&["status", "--output=json"])?)?;
     let shown = &status["shares"][0];
     ensure!(shown["clients"] == json!([HOME, "node-2"]) && shown["node"] == HOME, "{status}");
+    ensure!(shown["traffic"].as_str().is_some_and(|text| text.contains("clear text")), "{status}");
     Ok(())
 }
 

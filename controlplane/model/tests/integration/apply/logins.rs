@@ -45,6 +45,16 @@ impl Played {
 }
 
 #[test]
+fn a_login_by_chap_waits_for_its_feature_level() {
+    for (level, is_taken) in [(FeatureLevel::EXPENDABLE, false), (FeatureLevel::RELEASE_0_4, true)] {
+        let (mut played, chap) = (Played::with_volume_at(level), Login { proof: Proof::Chap, ..login() });
+        let answer = played.attach_with(&[7], |change| change.logins = [(HOST.into(), chap)].into());
+        assert_eq!(answer.is_ok(), is_taken, "{answer:?}");
+        assert_eq!(State::decode(&played.state.encode().unwrap()).unwrap(), played.state);
+    }
+}
+
+#[test]
 fn a_login_ends_with_its_attachment_and_a_secret_when_it_is_removed() {
     let mut played = Played::with_volume_at(FeatureLevel::LOGINS);
     played.attach_with_proofs().unwrap();

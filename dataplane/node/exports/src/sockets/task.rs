@@ -8,6 +8,7 @@ use basalt_bdev::{BlockDevice, LimitedDevice, Limiter, Rates};
 use basalt_clock::Instant;
 use basalt_desired::{DesiredSocket, Problem, Reason, SocketReport};
 use basalt_device_nvmf::MultipathVolume;
+use basalt_nvme_wire::pdu::Digests;
 use basalt_nvmf_auth::{Credentials, SharedKey};
 use basalt_nvmf_host::HostOptions;
 use basalt_nvmf_tcp::host::MultipathOptions;
@@ -98,8 +99,14 @@ impl Socket {
             ..HostOptions::new(Nqn::new(nqn)?, Nqn::new(&host.nqn)?, HostId(host.id))
         };
         let defaults = MultipathOptions::new(host, Vec::new());
-        let options =
-            MultipathOptions { paths: spec.routes.clone(), nsid: *nsid, uuid: Some(*uuid), ..defaults };
+        let digests = Digests { header: true, data: true };
+        let options = MultipathOptions {
+            paths: spec.routes.clone(),
+            digests,
+            nsid: *nsid,
+            uuid: Some(*uuid),
+            ..defaults
+        };
         Ok(Self {
             handle: handle.clone(),
             server: Arc::clone(server),

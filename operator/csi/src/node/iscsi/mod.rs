@@ -3,6 +3,7 @@
 //! Each storage node is one session with one disk. A multipath map joins the disks, also a single one: it
 //! holds I/O while no path serves, and keeps the device when the volume gets replicas or its portal moves.
 
+mod chap;
 mod host;
 mod multipath;
 mod session;

@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
 
-use basalt_model::{VolumeId, attached_iqn, target_iqn};
+use basalt_model::{Proof, VolumeId, attached_iqn, target_iqn};
 use tonic::Status;
 
-use super::host;
+use super::{chap, host};
 use crate::node::Result;
 use crate::node::records::Record;
 use crate::node::system::{attribute, cannot, names_in, reach, wait_for};
@@ -24,11 +24,14 @@ const EXISTS: i32 = 15;
 const NO_RECORD: i32 = 21;
 
 /// Settings of a session, whatever the node's `iscsid.conf` says.
-const SETTINGS: [(&str, &str); 9] = [
+const SETTINGS: [(&str, &str); 10] = [
     // A login after a reboot would come before the driver knows that the node is still attached.
     ("node.startup", "manual"),
     ("node.session.scan", "auto"),
-    ("node.session.auth.authmethod", "None"),
+    // With a data digest, Linux keeps pages of its cache stable while they are written
+    // (`BLK_FEAT_STABLE_WRITES` in drivers/scsi/iscsi_tcp.c).
+    ("node.conn[0].iscsi.HeaderDigest", "CRC32C"),
+    ("node.conn[0].iscsi.DataDigest", "CRC32C"),
     // The driver retries the first login itself; iscsid retries later ones indefinitely.
     ("node.session.initial_login_retry_max", "1"),
     ("node.session.reopen_max", "0"),
@@ -125,13 +128,16 @@ pub(super) fn log_in(record: &Record, portal: SocketAddr) -> Result<()> {
     let steps = || {
         make_iface(record)?;
         on_record(record, Some(portal), &["--op=new"], &[])?;
-        let settings = SETTINGS.iter().flat_map(|(name, value)| ["--name", name, "--value", value]);
+        let (key, user) = (record.key_for(Proof::Chap), initiator(record));
+        let settings = SETTINGS.into_iter().chain(chap::settings(key.map(|_| user.as_str())));
+        let settings = settings.flat_map(|(name, value)| ["--name", name, "--value", value]);
         on_record(
             record,
             Some(portal),
             &["--op=update"].into_iter().chain(settings).collect::<Vec<_>>(),
             &[],
         )?;
+        key.map_or(Ok(()), |key| chap::write_secret(&target(record), key))?;
         on_record(record, Some(portal), &["--login"], &[EXISTS])
     };
     steps().map_err(|error| refusal(&error.message()))

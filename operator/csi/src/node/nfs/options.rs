@@ -41,17 +41,13 @@ pub(super) fn of_client(given: &Options, server: IpAddr) -> Result<Options> {
 /// Returns the options of the server's mount.
 ///
 /// Clients take a change of metadata as durable once it is answered, but Ganesha syncs only for WRITE and
-/// COMMIT. Without `dirsync`, a failover would undo renames and leave stale handles.
+/// COMMIT. Without `dirsync`, a failover would undo renames and leave stale handles. `share/metadata.c` syncs
+/// the attributes of files.
 pub(in crate::node) fn of_server(request: &Request) -> Result<Vec<String>> {
     let given = Options::parse(&request.mount_options)?;
     let own = chosen(&given).filter(|option| !is_among(OF_CLIENT, option) && !is_among(REFUSED, option));
     let noatime = given.flags.contains(MountFlags::NOATIME).then_some("noatime");
-    let attributes = match request.file_system.as_str() {
-        "xfs" => Some("wsync"),
-        "ext4" => Some("commit=1"),
-        _ => None,
-    };
-    Ok(own.chain(noatime).chain(attributes).chain(["dirsync"]).map(str::to_owned).collect())
+    Ok(own.chain(noatime).chain(["dirsync"]).map(str::to_owned).collect())
 }
 
 fn chosen(given: &Options) -> impl Iterator<Item = &str> {
@@ -77,8 +73,8 @@ mod tests {
         let expected = ["proto=tcp6,addr=fd00::1,port=2049", "actimeo=1", r#"context="a:b,c""#];
         assert_eq!(client(given).unwrap().data[1..], expected);
         let mut request = Request::default();
-        (request.mount_options, request.file_system) = (vec![given.into(), "soft".into()], "xfs".into());
-        assert_eq!(of_server(&request).unwrap(), ["discard", "noatime", "wsync", "dirsync"]);
+        request.mount_options = vec![given.into(), "soft".into()];
+        assert_eq!(of_server(&request).unwrap(), ["discard", "noatime", "dirsync"]);
         for bad in ["soft", "vers=3", "local_lock=all", "timeo=600", "nosharecache"] {
             assert!(client(bad).unwrap_err().message().contains(&format!("remove {bad:?}")));
         }

@@ -12,15 +12,15 @@ use uuid::Uuid;
 use super::clients::{READERS, WRITERS};
 use super::recovery::PRESENT;
 use crate::node::Result;
-use crate::node::system::{cannot, warn};
+use crate::node::system::{cannot, output_of, warn};
 
 const PROGRAM: &str = "ganesha.nfsd";
 /// Folder of the configuration, the process id and the preloaded library.
 const RUN_FOLDER: &str = "/var/run/ganesha";
 /// Most open files of all clients together, if the container may have as many.
 const FILES_MAX: u64 = 1 << 20;
-/// The compiled `grace.c`. If the loader refuses it, Ganesha still runs, with longer grace periods.
-const GRACE_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/grace.so"));
+/// The compiled `grace.c` and `metadata.c`.
+const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/preloaded.so"));
 
 pub(super) struct Ganesha(Child);
 
@@ -33,7 +33,8 @@ impl Ganesha {
         let [file, pid_file, library] =
             ["conf", "pid", "so"].map(|kind| format!("{RUN_FOLDER}/{uuid}.{kind}"));
         fs::write(&file, configuration(uuid, export, records)).map_err(cannot("write", Path::new(&file)))?;
-        fs::write(&library, GRACE_LIBRARY).map_err(cannot("write", Path::new(&library)))?;
+        fs::write(&library, LIBRARY).map_err(cannot("write", Path::new(&library)))?;
+        check_preloading(&library)?;
         prepare_inheritance();
         let mut command = Command::new(PROGRAM);
         // The epoch, -E, becomes the write verifier and a part of each client id (`nfs_start`).
@@ -41,6 +42,7 @@ impl Ganesha {
         // File handles hold the UUID that libblkid finds, and its cache may describe the device's last user.
         command.env("BLKID_FILE", "/dev/null").kill_on_drop(true);
         command.env("LD_PRELOAD", &library).env("GRACE_RECORDS", records.join(PRESENT));
+        command.env("SYNCED_EXPORT", export);
         command.spawn().map(Self).map_err(cannot("run", Path::new(PROGRAM)))
     }
 
@@ -62,6 +64,18 @@ impl Ganesha {
         let how = self.0.wait().await.map_or_else(|error| error.to_string(), |status| status.to_string());
         Status::internal(format!("the NFS server has ended ({how}): see the log of its pod"))
     }
+}
+
+/// Fails if the loader would leave the library out, which it does with only a warning (ld.so(8)).
+fn check_preloading(library: &str) -> Result<()> {
+    let mut listing = std::process::Command::new(PROGRAM);
+    listing.arg("-v").env("LD_PRELOAD", library).env("LD_TRACE_LOADED_OBJECTS", "1");
+    if output_of(PROGRAM, &mut listing, &[])?.contains(library) {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "the NFS server cannot load {library}, which makes its changes durable: {RUN_FOLDER} must allow execution"
+    )))
 }
 
 /// Sets what Ganesha inherits from this thread. It works without either.

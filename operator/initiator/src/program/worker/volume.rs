@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use basalt_initiator::{Attach, Key, State};
+use basalt_nvme_wire::pdu::Digests;
 use basalt_nvmf_auth::psk::TlsKeys;
 use basalt_nvmf_auth::{Credentials, SharedKey};
 use basalt_nvmf_host::{HostOptions, HostTransport, Outcome, Route};
@@ -63,7 +64,9 @@ pub(super) struct Volume {
 impl Volume {
     /// Begins to connect. Without `rdma`, addresses for it are ignored.
     pub(super) fn new(handle: &Handle, attach: &Attach, rdma: Option<HostTransport>) -> anyhow::Result<Self> {
+        let is_clear_text = !matches!(attach.key, Some(Key::Tls(_)));
         let options = MultipathOptions {
+            digests: Digests { header: is_clear_text, data: is_clear_text },
             paths: routes(rdma.as_ref(), &attach.paths, &attach.rdma_paths),
             nsid: NSID,
             uuid: Some(attach.uuid.into_bytes()),

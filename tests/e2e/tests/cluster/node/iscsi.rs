@@ -13,7 +13,8 @@ use super::machine::Machine;
 use super::{DEADLINE, await_value, kubectl, outages};
 
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
-const START_DAEMONS: &str = "modprobe -a sd_mod iscsi_tcp scsi_dh_alua dm-multipath dm-service-time
+pub(super) const START_DAEMONS: &str =
+    "modprobe -a sd_mod iscsi_tcp scsi_dh_alua dm-multipath dm-service-time
     echo InitiatorName=iqn.2026-01.example:guest >/etc/iscsi/initiatorname.iscsi
     /lib/systemd/systemd-udevd --daemon &>udevd.log
     iscsid --foreground &>iscsid.log &
@@ -132,7 +133,7 @@ pub(crate) fn both_protocols_share_data_and_reservations(cluster: &Cluster) {
 }
 
 /// Runs a test in a guest while each node has a portal.
-fn with_portals(cluster: &Cluster, kernel: Kernel, test: impl FnOnce(&Machine)) {
+pub(super) fn with_portals(cluster: &Cluster, kernel: Kernel, test: impl FnOnce(&Machine)) {
     let before =
         NODES.map(|node| cluster.get("storagenodes", node).unwrap().unwrap()["spec"]["listeners"][0].take());
     for ((node, tcp), port) in NODES.iter().zip(&before).zip(basalt_kube::free_ports(NODES.len()).unwrap()) {

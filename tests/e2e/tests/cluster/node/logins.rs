@@ -13,7 +13,7 @@ use super::machine::Machine;
 use super::{kubectl, outages};
 
 /// Returns the reason why the target refuses a host that has only the node's name and identifier.
-fn refusal_of_impostor(claim: &Claim) -> String {
+pub(super) fn refusal_of_impostor(claim: &Claim) -> String {
     let object = crate::online(claim.machine.cluster, &claim.name);
     let (status, node) = (&object["status"], &object["spec"]["attachments"][0]);
     let nqn = |name: &Value| Nqn::new(name.as_str().unwrap()).unwrap();
@@ -56,10 +56,12 @@ pub(super) fn nobody_gets_in_by_name(machine: &Machine) {
     await_authentication(&claim, "Pending");
     assert!(refusal_of_impostor(&claim).contains("requires authentication"));
     claim.mount();
-    await_authentication(&claim, "DhChap");
-    assert!(refusal_of_impostor(&claim).contains("authentication failed"));
-    assert_eq!(claim.sh("stat -c %a csi/*.json; not grep -i dhchap initiator/*.json"), "600");
+    claim.write();
+    await_authentication(&claim, "Tls");
+    assert!(refusal_of_impostor(&claim).contains("TLS key"));
+    assert_eq!(claim.sh("stat -c %a csi/*.json; not grep -i tls initiator/*.json"), "600");
     keys_rotate(&claim);
+    claim.verify();
     claim.delete();
 
     let claim = Claim::of_class(machine, "fuse", "ext4", &[("attach", "fuse"), ("authentication", "tls")]);
@@ -68,11 +70,7 @@ pub(super) fn nobody_gets_in_by_name(machine: &Machine) {
     assert!(claim.stage().unwrap_err().message().contains("must be IP addresses"));
     annotate("basalt.storage/nat-addresses-");
     claim.mount();
-    claim.write();
     await_authentication(&claim, "Tls");
-    assert!(refusal_of_impostor(&claim).contains("TLS key"));
-    keys_rotate(&claim);
-    claim.verify();
     claim.delete();
 }
 

@@ -11,6 +11,7 @@ pub(super) mod rdma;
 pub(super) mod shares;
 mod snapshots;
 mod trims;
+pub(super) mod wire;
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
@@ -81,6 +82,7 @@ pub(super) fn linux_6_12(cluster: &Cluster) {
     Machine::guest(cluster, Kernel::V6_12, |machine| {
         let claim = in_use(machine, "auto", "ext4", "/dev/nvme");
         logins::await_authentication(&claim, "DhChap");
+        assert!(logins::refusal_of_impostor(&claim).contains("authentication failed"));
         logins::keys_rotate(&claim);
         claim.delete();
         logins::another_address_is_refused(machine);

@@ -1,6 +1,6 @@
 //! Initiators that have a Secret, and nodes that are bound to their addresses.
 
-use basalt_desired::{HostSecret, Login};
+use basalt_desired::{HostSecret, Login, LoginKey, Proof};
 use basalt_iscsi::Credential;
 
 use super::*;
@@ -30,6 +30,28 @@ fn a_secret_admits_one_initiator_and_ends_its_sessions_when_it_changes() {
     assert_eq!(log_in(cluster, "first password").err(), Some(AUTHENTICATION_FAILED));
     change(cluster, |volume| volume.attached.secrets.clear());
     assert_eq!(log_in(cluster, "second password").err(), Some(FORBIDDEN));
+}
+
+#[test]
+fn a_node_with_a_key_logs_in_only_by_chap() {
+    let (cluster, name) = (&mut serve_alone(by_iscsi()), attached_iqn([1; 16]));
+    let announce = |cluster: &mut Cluster, version, addresses| {
+        let login = Login { version, proof: Proof::Chap, keys: vec![LoginKey([7; 16])], addresses };
+        change(cluster, |volume| {
+            volume.attached = attached(version, &[(1, false)]);
+            volume.attached.logins.insert(volume.attached.hosts[0].nqn.clone(), login.clone());
+        });
+    };
+    let log_in = |cluster: &mut Cluster, secret: &str| {
+        let chap = Some(("5", Credential::new(&name, secret.as_bytes()).unwrap()));
+        Session::log_in_with(cluster, 0, Settings { name: name.clone(), chap, ..Settings::default() })
+    };
+    announce(cluster, 1, None);
+    assert_eq!(Session::log_in(cluster, 0, &name).err(), Some(AUTHENTICATION_FAILED));
+    assert_eq!(log_in(cluster, "another secret").err(), Some(AUTHENTICATION_FAILED));
+    let session = log_in(cluster, "bb34e1472c17f0ea24ae8868005ae895").unwrap();
+    announce(cluster, 2, Some([portal(HOST).ip()].into()));
+    session.write(cluster, 0, 7).unwrap();
 }
 
 #[test]

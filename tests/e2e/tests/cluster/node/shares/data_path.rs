@@ -27,6 +27,29 @@ pub(super) fn is_encrypted_and_trimmed(server: &Server) {
     volume.wait("trimmed", |status| bytes(&status["used"]) < full - (32 << 20));
 }
 
+/// Each change gets a failover of its own, since a later sync would save it too. The shutdown drops all that
+/// the file system has not committed, as a power failure does.
+pub(super) fn keeps_answered_metadata(server: &Server) {
+    let (client, export) =
+        (format!("python3 {CLIENT} $address"), format!("shares/*/*/{}", server.volumes[0].name));
+    for (change, format, expected) in [
+        ("mode", "%a", "400"),
+        ("size", "%s", "1"),
+        ("owner", "%u", "7"),
+        ("time", "%Y", "1000"),
+        ("open", "%s", "0"),
+    ] {
+        let lost = server.machine();
+        server.sh(&format!(
+            "await {client} put {change} hello; {client} change {change} {change}
+             xfs_io -x -c shutdown {export}; end_pod KILL"
+        ));
+        server.replace();
+        assert_eq!(server.sh(&format!("stat -c {format} {export}/{change}")), expected, "{change}");
+        lost.sh("await not mounts");
+    }
+}
+
 /// Alternates between the share and a Ganesha with default settings on a plain mount of its volume.
 pub(super) fn print_throughput(server: &Server) {
     let (mut shared, mut plain) = (Vec::<[f64; 2]>::new(), Vec::<[f64; 2]>::new());

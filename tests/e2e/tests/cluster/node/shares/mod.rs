@@ -23,7 +23,7 @@ use super::machine::Machine;
 const OPERATOR_WAITS: Duration = Duration::from_secs(15);
 
 pub(crate) fn clients_outlive_their_server(cluster: &Cluster) {
-    with_server(cluster, json!({"size": "320Mi"}), |server| {
+    with_server(cluster, "xfs", json!({"size": "320Mi"}), |server| {
         Machine::guest_on_tap(cluster, Kernel::V6_12, "tap0", |new| {
             Machine::guest_on_tap(cluster, Kernel::V6_1, "tap1", |old| {
                 let claims = [join(server, new, 0), join(server, old, 1)];
@@ -38,7 +38,7 @@ pub(crate) fn clients_outlive_their_server(cluster: &Cluster) {
 }
 
 pub(crate) fn encrypted_trimmed_limited_and_timed(cluster: &Cluster) {
-    with_server(cluster, json!({"size": "320Mi", "encrypted": true}), |server| {
+    with_server(cluster, "xfs", json!({"size": "320Mi", "encrypted": true}), |server| {
         server.publish(json!({"local": {"addresses": ["10.65.0.1", "10.65.1.1"]}}));
         data_path::is_encrypted_and_trimmed(server);
         data_path::print_throughput(server);
@@ -46,8 +46,15 @@ pub(crate) fn encrypted_trimmed_limited_and_timed(cluster: &Cluster) {
     });
 }
 
-/// Runs a test on the share of a new volume with this spec.
-fn with_server(cluster: &Cluster, spec: Value, test: impl FnOnce(&Server)) {
+pub(crate) fn answered_metadata_outlives_the_node(cluster: &Cluster) {
+    with_server(cluster, "ext4", json!({"size": "320Mi"}), |server| {
+        server.publish(json!({"local": {"addresses": ["10.65.0.1", "10.65.1.1"]}}));
+        data_path::keeps_answered_metadata(server);
+    });
+}
+
+/// Runs a test on the share of a new volume with this spec. XFS has an `f_fsid` that changes with its device.
+fn with_server(cluster: &Cluster, file_system: &'static str, spec: Value, test: impl FnOnce(&Server)) {
     packages::ensure(&[packages::NETWORK, packages::SHARES].concat(), &mut |text| eprintln!("{text}"))
         .unwrap();
     Machine::local_named(cluster, "local-0", |first| {
@@ -59,7 +66,7 @@ fn with_server(cluster: &Cluster, spec: Value, test: impl FnOnce(&Server)) {
             }
             // A cut drops packets silently, and sends none by the default route.
             first.sh("ip route replace blackhole 10.65.0.0/16");
-            let server = Server::new([first, second], spec);
+            let server = Server::new([first, second], file_system, spec);
             let idle_kib: u64 = server.sh("memory_kib").parse().unwrap();
             eprintln!("an idle share has {idle_kib} KiB");
             assert!(idle_kib <= 100 << 10);

@@ -23,10 +23,10 @@ pub(super) struct Server<'a> {
 }
 
 impl<'a> Server<'a> {
-    /// Serves a new volume on the first machine. It has XFS, whose `f_fsid` changes with its device.
-    pub(super) fn new(machines: [&'a Machine<'a>; 2], spec: Value) -> Self {
+    /// Serves a new volume on the first machine.
+    pub(super) fn new(machines: [&'a Machine<'a>; 2], file_system: &'a str, spec: Value) -> Self {
         let companion = Claim::create(machines[0], "fuse", "ext4", json!({"size": "32Mi"}));
-        let volumes = [Claim::create(machines[0], "fuse", "xfs", spec), companion];
+        let volumes = [Claim::create(machines[0], "fuse", file_system, spec), companion];
         let server = Self {
             machines,
             volumes,
@@ -35,7 +35,7 @@ impl<'a> Server<'a> {
             clients: json!({}).into(),
             steps: RefCell::default(),
         };
-        server.annotate(REQUEST_ANNOTATION, &json!({"fileSystem": "xfs", "attach": "fuse"}));
+        server.annotate(REQUEST_ANNOTATION, &json!({"fileSystem": file_system, "attach": "fuse"}));
         server.start();
         server
     }
