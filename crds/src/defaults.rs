@@ -15,7 +15,7 @@ impl Default for VolumeSpec {
     fn default() -> Self {
         Self {
             size: Size::Bytes(0),
-            replicas: 1,
+            replicas: None,
             replication: None,
             thin: false,
             encrypted: false,

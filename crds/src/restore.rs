@@ -70,6 +70,10 @@ pub struct RestoreStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<String>,
 
+    /// Replica count that the backup has recorded. The volume gets it unless `spec.replicas` is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<i32>,
+
     /// Id of the backup that is being fetched.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fetching: Option<String>,

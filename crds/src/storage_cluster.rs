@@ -226,7 +226,7 @@ pub struct Member {
 pub struct VolumeDefaults {
     /// True for thin provisioning: volumes take space only as they are written.
     pub thin: bool,
-    /// Number of replicas. Absent: 1.
+    /// Fixed number of replicas. Absent: three, or as many as there are storage nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 3))]
     pub replicas: Option<i32>,

@@ -116,12 +116,13 @@ pub struct VolumeSpec {
     )]
     pub size: Size,
 
-    /// Number of replicas, each on a different node: 1, 2 or 3. Default: 1. Can be changed while hosts use
-    /// the volume.
-    #[serde(default = "one")]
+    /// Number of replicas, each on a different node: 1, 2 or 3. Absent: three, or as many as there are
+    /// storage nodes, rising as nodes come. If the field is absent and the volume or its backup has a fixed
+    /// count, the operator writes that count here. Can be changed while hosts use the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[x_kube(validation = Rule::new("self >= 1 && self <= 3").message(
         "spec.replicas must be 1, 2 or 3"))]
-    pub replicas: i32,
+    pub replicas: Option<i32>,
 
     /// Rules for spreading and repairing the replicas. Absent: the defaults of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -287,10 +288,6 @@ pub(crate) const UUID: &str =
 /// Rule for a field that can be corrected until the volume exists.
 fn kept(field: &str, same: &str, message: &str) -> Rule {
     rules::kept("volumeId", field, same, message)
-}
-
-const fn one() -> i32 {
-    1
 }
 
 /// Access of one Kubernetes node to a volume.
@@ -490,6 +487,9 @@ pub struct VolumeStatus {
     /// Reason for the last change of the target; absent for the first target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch_cause: Option<String>,
+    /// Number of replicas that the volume is to have: `spec.replicas`, or the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub desired_replicas: Option<i32>,
     /// Number of replicas that are in sync and online, and the number requested, for example 2/3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_sync: Option<String>,

@@ -5,6 +5,12 @@ use std::collections::BTreeSet;
 use crate::Volume;
 
 impl Volume {
+    /// Returns the number of replicas that the volume is to have; `None` while a default is undecided.
+    #[must_use]
+    pub fn desired_replicas(&self) -> Option<i32> {
+        self.spec.replicas.or_else(|| self.status.as_ref()?.desired_replicas)
+    }
+
     /// Returns the nodes in `spec.attachments` and `status.attachments`. The set is complete only if the
     /// volume [is observed](Self::is_observed).
     #[must_use]

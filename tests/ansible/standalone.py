@@ -80,17 +80,9 @@ class Cluster:
         show = "systemctl show --value --property=InvocationID basalt-control basalt-node"
         return {node.name: node.run(show).split() for node in self.nodes}
 
-    def fill(self, name: str, replicas: int) -> None:
+    def fill(self, name: str, *flags: str) -> None:
         """Creates a volume with a pattern."""
-        self.ask(
-            "create",
-            "volume",
-            name,
-            "--size=16Mi",
-            f"--replicas={replicas}",
-            f"--allow-host={VERIFIER}",
-            "--wait",
-        )
+        self.ask("create", "volume", name, "--size=16Mi", *flags, f"--allow-host={VERIFIER}", "--wait")
         next(iter(self.nodes)).run(f"kubectl-basalt verify {name} --size=2MiB")
 
     def check(self, name: str) -> None:

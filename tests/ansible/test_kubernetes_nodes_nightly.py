@@ -356,7 +356,6 @@ def test_a_node_leaves_with_its_replicas_and_its_member_also_after_an_interrupti
     inventory, checksum, variables = nodes.hosts(GROWN), nodes.checksum(), {"basalt_remove_node": "host-2"}
     output = predicted(nodes, "remove_node", inventory, **variables)
     assert "members of the control plane" in output
-    assert "New claims need 3 storage nodes for their replicas, and 2 stay" in output
     first = nodes.start_playbook("remove_node", inventory, variables=variables)
     eventually("the member moves", lambda: "move-member" in annotations(nodes, "bsc", "basalt"), 300)
     first.interrupt()

@@ -75,6 +75,7 @@ def test_a_volume_grows_and_never_shrinks_or_loses_replicas_by_surprise(cluster)
         cluster, "volume", name="v", size="2Mi", thin=True, allowed_hosts=[A], replace_after="90m"
     )
     assert made["volume"]["phase"] == "Online" and made["diff"]["before"] == {}
+    assert made["volume"]["replicas"] == 2, "the default gives each of the two nodes a replica"
     grown = call(cluster, "volume", name="v", size="4Mi", replicas=2)["volume"]
     assert (grown["sizeBytes"], grown["allowedHosts"], len(grown["paths"])) == (4 << 20, [A], 2)
     assert "never shrinks" in failure(cluster, "volume", name="v", size="2Mi")

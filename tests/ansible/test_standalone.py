@@ -30,7 +30,7 @@ def test_install_serves_a_volume_and_a_second_run_changes_nothing(lab, names):
     assert [node for node in nodes if node.run("find /var/lib/basalt /etc/basalt -name ca.key")] == [a]
     assert cluster.ask("volumes")["volumes"] == []
 
-    cluster.fill("data", replicas=len(nodes))
+    cluster.fill("data")
     processes = cluster.processes()
     cluster.nodes = dict(reversed(cluster.nodes.items()))
     assert cluster.play("install", basalt_smoke_test=False).changed == 0

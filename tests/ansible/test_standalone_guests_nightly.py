@@ -49,8 +49,8 @@ def wait_for_writes(host):
 def connect(cluster, host, nodes):
     """Connects a volume with a mount and one without, and checks the guards of both."""
     data, raw = {"name": "data", "mount": "/srv/my data"}, {"name": "raw"}
-    cluster.ask("create", "volume", "data", "--size=32Mi", "--thin", "--replicas=3", "--wait")
-    cluster.fill("raw", replicas=1)
+    cluster.ask("create", "volume", "data", "--size=32Mi", "--thin", "--wait")
+    cluster.fill("raw", "--replicas=1")
     cluster.groups["basalt_clients"] = [host]
     cluster.variables["basalt_connect_timeout"] = 600
     assert cluster.play("connect", "--check", basalt_volumes=[data]).changed > 0
@@ -123,7 +123,7 @@ def test_a_node_serves_its_disk_after_a_reboot(lab):
     (node,) = lab.guests("node", disks=1)
     cluster = Cluster(lab, [node])
     cluster.play("install")
-    cluster.fill("data", replicas=1)
+    cluster.fill("data", "--replicas=1")
     boot = node.boot_id()
     cluster.play("reboot", basalt_allow_reboot=True)
     assert node.boot_id() != boot

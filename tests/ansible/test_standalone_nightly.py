@@ -35,7 +35,7 @@ def test_check_mode_bad_input_and_uninstall(lab):
     environment = a.run("cat /proc/$(systemctl show --value --property=MainPID basalt-node)/environ")
     assert f"BASALT_VHOST_DIR={text}" in environment.split("\0")
     assert cluster.play("install", "--check").changed == 0
-    cluster.fill("data", replicas=1)
+    cluster.fill("data", "--replicas=1")
     identity = cluster.ask("status")["cluster"]["id"]
 
     cluster.play("support_bundle", basalt_bundle_dir=f"{lab.folder}/bundle")
@@ -84,7 +84,7 @@ def test_growth_reinstallation_and_removal(lab):
     cluster.play("install")
     members = cluster.members()
     assert (members["a"], len(members)) == (1, 3)
-    cluster.fill("data", replicas=3)
+    cluster.fill("data")
 
     cluster.refused("remove_node", "cannot move", basalt_remove_node="a", basalt_drain_timeout=10)
     assert cluster.members() == members
@@ -98,7 +98,8 @@ def test_growth_reinstallation_and_removal(lab):
     cluster.check("data")
 
     disk = {"basalt_remove_node": "b", "basalt_remove_disk": b.disks[0]}
-    cluster.ask("create", "volume", "deleted", "--size=1Mi", "--spec={topology: {node: b}}", "--wait")
+    on_b = ("--replicas=1", "--spec={topology: {node: b}}")
+    cluster.ask("create", "volume", "deleted", "--size=1Mi", *on_b, "--wait")
     cluster.ask("delete", "volume", "deleted", "--retention=1h", "--wait")
     cluster.refused("remove_disk", "holds the trash of deleted", **disk)
     cluster.play("remove_disk", **disk, basalt_confirm_wipe="basalt")
@@ -151,7 +152,7 @@ def old(lab):
     nodes = lab.containers("a", "b", "c", disks=1)
     cluster = Cluster(lab, nodes, basalt_package_dir=packages(previous=True), basalt_smoke_test=False)
     cluster.play("install", basalt_version=PREVIOUS_VERSION)
-    cluster.fill("data", replicas=3)
+    cluster.fill("data")
     return cluster
 
 

@@ -59,7 +59,7 @@ pub(crate) trait Adopter:
 
 impl Adopter for Volume {
     fn replicas(&self) -> Option<i32> {
-        Some(self.spec.replicas)
+        self.spec.replicas
     }
 
     fn recorded(&self) -> Option<&str> {
@@ -307,8 +307,7 @@ fn decide<K: Adopter>(object: &K, existing: &Existing) -> Option<Result<ObjectUi
         return Some(Err("the operator and this control plane disagree about the owner: check that --control and the kubeconfig point to the same cluster"
             .to_owned()));
     }
-    // An object that leaves spec.replicas out asks for one replica, and the operator would delete the others.
-    if let Some(count) = existing.replicas.filter(|_| object.replicas() < existing.replicas) {
+    if let Some(count) = existing.replicas.filter(|has| object.replicas().is_some_and(|asked| asked < *has)) {
         return Some(Err(format!(
             "the volume has {count} replicas, and would lose some: set spec.replicas to {count} first"
         )));
@@ -432,7 +431,9 @@ mod tests {
     #[test]
     fn an_adoption_costs_no_replica() {
         let three = Existing { replicas: Some(3), ..existing(Some("old")) };
-        assert!(decide(&volume(&json!({})), &three).unwrap().unwrap_err().contains("set spec.replicas to 3"));
+        let fewer = volume(&json!({ "spec": { "replicas": 2 } }));
+        assert!(decide(&fewer, &three).unwrap().unwrap_err().contains("set spec.replicas to 3"));
+        assert!(decide(&volume(&json!({})), &three).unwrap().is_ok());
         assert!(decide(&volume(&json!({ "spec": { "replicas": 3 } })), &three).unwrap().is_ok());
     }
 

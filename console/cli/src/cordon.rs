@@ -51,13 +51,15 @@ pub(crate) struct UncordonArguments {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 enum Policy {
-    /// Replicated volumes keep an in-sync replica, and the control plane its majority
+    /// Volumes stay in service, unless they have asked for one replica, and so does the control plane
     #[default]
     Standard,
     /// Single copies and a lone member block too
     Strict,
     /// All replicas move to other nodes first
     Evict,
+    /// Volumes that have one replica for lack of nodes do not block either
+    AcceptOutage,
 }
 
 /// State of a machine's cordon.
@@ -107,6 +109,7 @@ pub(crate) async fn cordon(
             Policy::Standard => DrainPolicy::Standard,
             Policy::Strict => DrainPolicy::Strict,
             Policy::Evict => DrainPolicy::Evict,
+            Policy::AcceptOutage => DrainPolicy::AcceptOutage,
         };
         let is_known = client.cordons().await?.get(name).is_some_and(|cordon| {
             cordon.phase != CordonPhase::Returning && cordon.policy == policy && cordon.members == members

@@ -5,7 +5,7 @@ mod levels;
 
 use crate::attachment::AttachmentChange;
 use crate::balance::BalanceRequest;
-use crate::cordon::{CordonRequest, CordonReview};
+use crate::cordon::{CordonRequest, CordonReview, DrainPolicy};
 use crate::ids::{
     BootId, Bytes, ClusterId, Incarnation, InstanceId, MemberId, NodeName, ObjectUid, PoolName, RequestId,
     Revision, RunningTime, SnapshotName, Timestamp, VolumeId, VolumeName,
@@ -306,6 +306,9 @@ pub enum Body {
 impl Body {
     /// Lowest level at which all members understand the command.
     pub(crate) fn level(&self) -> FeatureLevel {
+        if matches!(self, Body::CreateVolume(create) if create.spec.replicas_rise) {
+            return FeatureLevel::RELEASE_0_4;
+        }
         if matches!(self, Body::CreateVolume(create) if create.spec.encrypted) {
             return self.policy_level().unwrap_or(FeatureLevel::FIRST).max(FeatureLevel::SECURITY);
         }
@@ -331,6 +334,9 @@ impl Body {
             Body::SetAttachments { change, .. } if change.has_sockets() => FeatureLevel::TRANSPORTS,
             Body::SetAttachments { .. } => FeatureLevel::ATTACHMENTS,
             Body::SetClaimRecord { .. } => FeatureLevel::MAINTENANCE,
+            Body::SetCordon { cordon: Some(cordon), .. } if cordon.policy == DrainPolicy::AcceptOutage => {
+                FeatureLevel::RELEASE_0_4
+            }
             Body::SetCordon { .. } | Body::ReviewCordons(_) => FeatureLevel::MAINTENANCE,
             Body::MoveTarget { .. }
             | Body::AcceptLoss { .. }

@@ -197,6 +197,9 @@ pub(crate) fn create_volume(
     adopt: Option<VolumeId>,
     mut spec: VolumeSpec,
 ) -> Result<Composed, Refusal> {
+    let is_default = spec.replicas == VolumeSpec::REPLICAS_UNSTATED;
+    let known = state.volume_named(&name).or_else(|| adopt.and_then(|id| state.volumes().get(&id)));
+    state.fill_in_replicas(&mut spec, known.or_else(|| state.trash().volume(adopt?)));
     state.check_replicas(&spec)?;
     if spec.encrypted {
         needs(state, FeatureLevel::SECURITY)?;
@@ -206,7 +209,6 @@ pub(crate) fn create_volume(
     let preferred = spec.selector.preferred.take();
     let size = spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(spec.size);
     let id = adopt.unwrap_or_else(|| new_id(random));
-    let known = state.volume_named(&name).or_else(|| adopt.and_then(|id| state.volumes().get(&id)));
     let known = known.map(|volume| (&volume.placement, volume.restored_from));
     let deleted = || adopt.and_then(|id| state.trash().entries().get(&id));
     if let Some((placement, restored_from)) = known.or_else(|| Some((deleted()?.placement(), None))) {
@@ -231,7 +233,8 @@ pub(crate) fn create_volume(
     }
     let source = spec.source.as_ref().map(|name| source_of(state, name)).transpose()?;
     let demand = Demand::of(&spec, size);
-    let search = Search { state, reserved, arrivals: state.arrivals(), spec: &spec, demand, source };
+    let search =
+        Search { state, reserved, arrivals: state.arrivals(), spec: &spec, is_default, demand, source };
     let placements = search.all(preferred.as_ref(), random)?;
     let reserved =
         placements.iter().map(|pool| (pool.clone(), state.claim_of(pool, search.demand))).collect();
@@ -286,13 +289,16 @@ struct Search<'a> {
     reserved: &'a BTreeMap<Placement, Claim>,
     arrivals: Arrivals,
     spec: &'a VolumeSpec,
+    /// True if the request has stated no count.
+    is_default: bool,
     demand: Demand,
     source: Option<&'a Snapshot>,
 }
 
 impl Search<'_> {
     /// Pools of the first replicas, at least one, the target's first. A restored volume begins on the holders
-    /// of its snapshot, and gets further replicas by rebuilds.
+    /// of its snapshot, and gets further replicas by rebuilds. So does a volume with the default count while
+    /// a node is away, or else each reboot in a cluster of three would stop all creations.
     fn all(&self, preferred: Option<&NodeName>, random: &mut dyn Random) -> Result<Vec<Placement>, Refusal> {
         let asked = &self.spec.selector;
         let preferred = preferred.filter(|node| self.service().is_offered_by(self.state, node));
@@ -317,6 +323,7 @@ impl Search<'_> {
             match self.next(None, &chosen) {
                 Ok(placement) => chosen.push(placement),
                 Err(_) if self.source.is_some() => break,
+                Err(no_fit) if self.is_default && no_fit.has_absent_pools() => break,
                 Err(no_fit) => {
                     return Err(
                         ReplicaRefusal::TooFewNodes { wanted: self.spec.replicas, found, no_fit }.into()

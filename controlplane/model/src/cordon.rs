@@ -36,14 +36,23 @@ pub struct CordonRequest {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DrainPolicy {
-    /// Replicated volumes keep an in-sync replica, and the control plane its majority. Single copies and a
-    /// lone member pass with a warning.
+    /// No volume is left without an in-sync replica or with one of three, and the control plane keeps its
+    /// majority. Volumes that have asked for one replica and a lone member pass with a warning.
     #[default]
     Standard,
     /// Single copies and a lone member block too.
     Strict,
     /// All replicas move to other nodes first. A lone member blocks.
     Evict,
+    /// As `Standard`, but volumes that have one replica for lack of nodes pass with a warning too.
+    AcceptOutage,
+}
+
+impl DrainPolicy {
+    /// Returns true if single copies and a lone member pass with a warning.
+    pub(crate) fn only_warns(self) -> bool {
+        matches!(self, Self::Standard | Self::AcceptOutage)
+    }
 }
 
 /// Phase of a cordon.

@@ -21,7 +21,7 @@ impl Default for Volume {
             id: NIL,
             name: unnamed(),
             uid: None,
-            spec: VolumeSpec::default(),
+            spec: VolumeSpec { replicas: 1, ..VolumeSpec::default() },
             size: Bytes::default(),
             footprint: Bytes::default(),
             identity: VolumeIdentity::of(NIL),

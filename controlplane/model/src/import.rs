@@ -127,11 +127,12 @@ impl State {
         random: &mut dyn Random,
         name: SnapshotName,
         uid: Option<ObjectUid>,
-        request: ImportRequest,
+        mut request: ImportRequest,
     ) -> Result<Composed, Refusal> {
         if self.level < FeatureLevel::BACKUPS {
             return Err(Refusal::FeatureLevel { needed: FeatureLevel::BACKUPS, level: self.level });
         }
+        self.fill_in_replicas(&mut request.spec, None);
         let (placement, reserved) = match self.snapshot_named(&name) {
             // `apply` decides whether this is the same request.
             Some(present) => (present.placement.clone(), Vec::new()),

@@ -4,6 +4,7 @@
 //! A *danger* is a reason why the node cannot be spared. A *delay* is work that ends by itself once the node
 //! counts as down, such as the move of a target.
 
+use crate::command::FeatureLevel;
 use crate::cordon::{Cordon, CordonPhase, CordonReview, DrainPolicy, Presence, Verdict};
 use crate::ids::{MemberId, NodeName};
 use crate::node::{Node, Problem};
@@ -89,20 +90,13 @@ struct Survey<'a> {
 
 impl<'a> Survey<'a> {
     fn danger(&self) -> Option<Problem> {
-        let by_policy = || {
-            match self.cordon.policy {
-            DrainPolicy::Standard => None,
-            DrainPolicy::Strict => self.single_copies().map(|copies| {
-                let node = self.node;
-                let message = format!(
-                    "it has the only copy of {copies}: add a replica, move the data with `kubectl basalt drain {node}`, or set drainPolicy to Standard"
-                );
-                Problem::new("SingleCopy", message)
-            }),
+        let by_policy = || match self.cordon.policy {
+            DrainPolicy::Standard => self.only_replica(),
+            DrainPolicy::AcceptOutage => None,
+            DrainPolicy::Strict => self.only_replica().or_else(|| self.single_copy()),
             DrainPolicy::Evict => self.unevicted(),
-        }
         };
-        self.last_replica().or_else(by_policy).or_else(|| self.majority())
+        self.last_replica().or_else(by_policy).or_else(|| self.majority()).or_else(|| self.second_outage())
     }
 
     fn warning(&self) -> Option<String> {
@@ -115,7 +109,7 @@ impl<'a> Survey<'a> {
                 .to_owned()
         });
         let parts: Vec<_> = copies.into_iter().chain(member).collect();
-        (self.cordon.policy == DrainPolicy::Standard && !parts.is_empty()).then(|| parts.join("; "))
+        (self.cordon.policy.only_warns() && !parts.is_empty()).then(|| parts.join("; "))
     }
 
     /// Returns the volumes with a replica on the node that may hold data.
@@ -140,16 +134,26 @@ impl<'a> Survey<'a> {
             && !self.state.counts_as_down(name)
     }
 
+    /// Returns the replicas of a volume that stand in, and that its mirror does not ask to drop.
+    fn stand_ins(&self, volume: &'a Volume) -> impl Iterator<Item = &'a Replica> {
+        volume
+            .replication
+            .iter()
+            .flat_map(|set| {
+                let asked = set.mirror(volume.epoch).and_then(|mirror| set.asked_by(mirror));
+                let is_kept = move |replica: &Replica| asked.is_none_or(|ids| ids.contains(&replica.id));
+                set.replicas.iter().filter(move |replica| is_kept(replica))
+            })
+            .filter(|replica| self.stands_in(replica))
+    }
+
     /// Returns true if a volume needs its replica on this node.
-    fn is_needed_by(&self, volume: &Volume) -> bool {
+    fn is_needed_by(&self, volume: &'a Volume) -> bool {
         let Some(set) = &volume.replication else { return !self.is_abandoned(volume) };
         let Some(own) = set.on(self.node).filter(|own| !own.is_lost()) else { return false };
-        let asked = set.mirror(volume.epoch).and_then(|mirror| set.asked_by(mirror));
-        let stays =
-            |replica: &Replica| self.stands_in(replica) && asked.is_none_or(|ids| ids.contains(&replica.id));
         set.internal.stage == Stage::Verifying
             || set.awaited(volume.epoch).any(|awaited| awaited.id == own.id)
-            || (own.role.is_member() && !set.replicas.iter().any(stays))
+            || (own.role.is_member() && self.stand_ins(volume).next().is_none())
     }
 
     fn is_abandoned(&self, volume: &Volume) -> bool {
@@ -167,8 +171,47 @@ impl<'a> Survey<'a> {
         ))
     }
 
+    /// Returns the problem of a volume that has one replica for lack of nodes, and not by request.
+    fn only_replica(&self) -> Option<Problem> {
+        let is_alone = |volume: &&Volume| volume.spec.replicas == 1 && volume.spec.replicas_rise;
+        let mut needing = self.volumes().filter(is_alone).filter(|volume| self.is_needed_by(volume));
+        let (name, more) = (&needing.next()?.name, and_more(needing.count()));
+        let message = format!(
+            "it has the only replica of volume {name}{more}: add a storage node, or accept the outage by \
+             setting the volume's spec.replicas to 1"
+        );
+        Some(Problem::new("OnlyReplica", message))
+    }
+
+    fn single_copy(&self) -> Option<Problem> {
+        let (copies, node) = (self.single_copies()?, self.node);
+        let message = format!(
+            "it has the only copy of {copies}: add a replica, move the data with `kubectl basalt drain {node}`, \
+             or set drainPolicy to Standard"
+        );
+        Some(Problem::new("SingleCopy", message))
+    }
+
+    /// Returns the problem of a volume that would have two replicas out of service. Every member checks a
+    /// release again, so the rule waits until all know it.
+    fn second_outage(&self) -> Option<Problem> {
+        if self.state.level < FeatureLevel::RELEASE_0_4 {
+            return None;
+        }
+        let mut short = self.volumes().filter(|volume| {
+            let own = volume.replication.as_ref().and_then(|set| set.on(self.node));
+            own.is_some_and(|own| own.role.is_member() && own.is_online())
+                && self.stand_ins(volume).count() + 1 < volume.spec.replicas.into()
+        });
+        let first = short.next()?;
+        let (name, more, remedy) = (&first.name, and_more(short.count()), self.remedy(first));
+        let message =
+            format!("without it, volume {name}{more} has one of three replicas in service: {remedy}");
+        Some(Problem::new("TooFewReplicas", message))
+    }
+
     /// Returns the way to another in-sync replica of a volume.
-    fn remedy(&self, volume: &Volume) -> String {
+    fn remedy(&self, volume: &'a Volume) -> String {
         if !self.state.is_live(self.node) {
             let node = self.node;
             return format!(
@@ -183,11 +226,13 @@ impl<'a> Survey<'a> {
             return format!("`kubectl basalt volume show {}` says what the volume waits for", volume.name);
         }
         let others = set.replicas.iter().filter(|replica| replica.node() != self.node && !replica.is_lost());
+        let others = others.filter(|replica| self.stand_ins(volume).all(|other| other.id != replica.id));
         let Some(other) =
             others.min_by_key(|replica| (replica.trouble().is_some(), !replica.role.is_member()))
         else {
             let why = set.obstacle().unwrap_or_else(|| "a new replica is being placed".to_owned());
-            return format!("{why}; wait for it, add a node, or set the volume's spec.replicas to 1");
+            let count = self.stand_ins(volume).count() + 1;
+            return format!("{why}; wait for it, add a node, or set the volume's spec.replicas to {count}");
         };
         let name = other.node();
         let sheds = self.state.nodes.get(name).is_some_and(|node| node.drains.contains(&Drain::Targets));
@@ -269,7 +314,7 @@ impl<'a> Survey<'a> {
 
     fn majority(&self) -> Option<Problem> {
         let Presence { voters, absent_voters, .. } = self.presence;
-        let is_accepted = self.is_lone_member() && self.cordon.policy == DrainPolicy::Standard;
+        let is_accepted = self.is_lone_member() && self.cordon.policy.only_warns();
         if is_accepted || voters.is_disjoint(&self.cordon.members) {
             return None;
         }

@@ -20,8 +20,12 @@ use crate::volume::{AllowedHosts, ReclaimPolicy};
 pub struct VolumeSpec {
     /// Requested size, before rounding.
     pub size: Bytes,
-    /// Number of replicas, from 1 to [`Replication::COUNT_MAX`](crate::Replication::COUNT_MAX).
+    /// Number of replicas, from 1 to [`Replication::COUNT_MAX`](crate::Replication::COUNT_MAX). In a request,
+    /// [`Self::REPLICAS_UNSTATED`] is the default for a new volume and no change for another.
     pub replicas: u8,
+    /// True if the count is the default, which rises as storage nodes come. Set by the control plane.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replicas_rise: bool,
     /// Rules for placing and repairing its replicas.
     #[serde(default, skip_serializing_if = "ReplicaPolicy::is_default")]
     pub replica_policy: ReplicaPolicy,
@@ -66,7 +70,8 @@ pub struct VolumeSpec {
     pub unsafe_write_cache: bool,
 }
 
-/// One thick replica that no host may use. The size is 0, which is refused: the caller sets it.
+/// A thick volume with the default count of replicas, which no host may use. The size is 0, which is refused:
+/// the caller sets it.
 impl Default for VolumeSpec {
     fn default() -> Self {
         let VolumePolicy {
@@ -82,7 +87,8 @@ impl Default for VolumeSpec {
         } = VolumePolicy::default();
         Self {
             size: Bytes(0),
-            replicas: 1,
+            replicas: Self::REPLICAS_UNSTATED,
+            replicas_rise: false,
             replica_policy: ReplicaPolicy::default(),
             thin: false,
             read_only,
@@ -187,6 +193,7 @@ impl VolumeSpec {
         Self {
             size: size.unwrap_or(self.size),
             replicas: replicas.unwrap_or(self.replicas),
+            replicas_rise: self.replicas_rise && replicas.is_none(),
             replica_policy: replica_policy.unwrap_or(self.replica_policy),
             read_only: read_only.unwrap_or(self.read_only),
             iscsi: iscsi.unwrap_or(self.iscsi),
@@ -215,7 +222,7 @@ impl VolumeSpec {
             reclaim: changed(&self.reclaim, &wanted.reclaim),
             size: changed(&self.size, &wanted.size),
             read_only: changed(&self.read_only, &wanted.read_only),
-            replicas: changed(&self.replicas, &wanted.replicas),
+            replicas: wanted.stated_replicas().filter(|count| Some(*count) != self.stated_replicas()),
             replica_policy: changed(&self.replica_policy, &wanted.replica_policy),
             iscsi: changed(&self.iscsi, &wanted.iscsi),
             uncached: changed(&self.uncached, &wanted.uncached),
@@ -231,6 +238,7 @@ impl VolumeSpec {
     /// counts unless it is exempted here. The size is exempt because only the rounded size matters to nodes.
     pub(crate) fn differs_for_nodes(&self, before: &Self, is_replicated: bool) -> bool {
         let mut after = Self { size: before.size, reclaim: before.reclaim, ..self.clone() };
+        after.replicas_rise = before.replicas_rise;
         // With replicas, a new count must raise the generation: that voids pending decisions of the
         // scheduler, which might remove a replica that is wanted again.
         if !is_replicated {

@@ -59,6 +59,7 @@ pub fn decode_request(spec: &api::CordonSpec) -> Result<CordonRequest, WireError
 fn encode_policy(policy: DrainPolicy) -> i32 {
     i32::from(match policy {
         DrainPolicy::Standard => api::DrainPolicy::Standard,
+        DrainPolicy::AcceptOutage => api::DrainPolicy::AcceptOutage,
         DrainPolicy::Strict => api::DrainPolicy::Strict,
         DrainPolicy::Evict => api::DrainPolicy::Evict,
     })
@@ -67,6 +68,7 @@ fn encode_policy(policy: DrainPolicy) -> i32 {
 fn decode_policy(value: i32) -> Result<DrainPolicy, WireError> {
     match api::DrainPolicy::try_from(value) {
         Ok(api::DrainPolicy::Standard) => Ok(DrainPolicy::Standard),
+        Ok(api::DrainPolicy::AcceptOutage) => Ok(DrainPolicy::AcceptOutage),
         Ok(api::DrainPolicy::Strict) => Ok(DrainPolicy::Strict),
         Ok(api::DrainPolicy::Evict) => Ok(DrainPolicy::Evict),
         Ok(api::DrainPolicy::Unspecified) | Err(_) => {

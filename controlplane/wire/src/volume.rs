@@ -167,6 +167,7 @@ pub fn encode_spec(spec: &VolumeSpec) -> api::VolumeSpec {
     api::VolumeSpec {
         size_bytes: spec.size.0,
         replicas: spec.replicas.into(),
+        replicas_rise: spec.replicas_rise,
         replica_policy: (!spec.replica_policy.is_default())
             .then(|| replicas::encode_policy(&spec.replica_policy)),
         thin: spec.thin,
@@ -195,6 +196,7 @@ pub fn decode_spec(spec: api::VolumeSpec) -> Result<VolumeSpec, WireError> {
     Ok(VolumeSpec {
         size: Bytes(spec.size_bytes),
         replicas: spec.replicas.try_into().map_err(|_| WireError::Range { field: "spec.replicas" })?,
+        replicas_rise: spec.replicas_rise,
         replica_policy: spec.replica_policy.map(replicas::decode_policy).unwrap_or_default(),
         thin: spec.thin,
         encrypted: spec.encrypted,
@@ -448,6 +450,7 @@ mod tests {
             spec: VolumeSpec {
                 size: Bytes(10),
                 replicas: 3,
+                replicas_rise: true,
                 replica_policy: ReplicaPolicy {
                     spread_label: Some("rack".into()),
                     replace_after: Some(RunningTime(2)),

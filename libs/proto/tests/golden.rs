@@ -77,6 +77,7 @@ fn create_volume() {
         spec: Some(api::VolumeSpec {
             size_bytes: 1 << 30,
             replicas: 1,
+            replicas_rise: false,
             thin: false,
             encrypted: false,
             allowed_hosts: vec!["*".into()],

@@ -58,6 +58,10 @@ pub trait Managed:
     ) -> impl Future<Output = Result<Option<Value>, ControlPlaneError>> + Send {
         async { Ok(None) }
     }
+    /// Returns a merge patch with a setting that the control plane has fixed and the object leaves out.
+    fn amendment(&self, _found: &Self::Observed) -> Option<Value> {
+        None
+    }
     /// Returns the request that stores what a later object inherits, unless the control plane has that.
     fn record(&self, _found: &Self::Observed, _level: FeatureLevel) -> Option<Intent> {
         None
@@ -125,6 +129,10 @@ impl Managed for Volume {
             None => control.trashed_volume(id).await?,
         };
         Ok(former.map(|former| basalt_plan::inheritance(self, &former)))
+    }
+
+    fn amendment(&self, found: &ObservedVolume) -> Option<Value> {
+        basalt_plan::fixed_replicas(self, found.by_name.as_ref()?)
     }
 
     fn record(&self, found: &ObservedVolume, level: FeatureLevel) -> Option<Intent> {

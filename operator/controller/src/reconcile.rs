@@ -103,6 +103,13 @@ pub(crate) fn key<K: Managed>(object: &K) -> String {
     format!("{}/{}", K::WORD, object.name_any())
 }
 
+fn amendment<K: Managed>(object: &K, seen: &Seen<K::Observed>) -> Option<serde_json::Value> {
+    match seen {
+        Seen::Answered { found, .. } => object.amendment(found),
+        Seen::Unreachable { .. } => None,
+    }
+}
+
 async fn steps<K: Managed, C: ControlPlane>(
     object: Arc<K>,
     context: &Context<C>,
@@ -134,6 +141,10 @@ async fn steps<K: Managed, C: ControlPlane>(
         }
         let plan = object.plan(&definition.clone().unwrap_or_default(), &seen, &progress, Timestamp::now());
         object = publish(object, &plan, context).await?;
+        if let Some(patch) = amendment(&object, &seen) {
+            object = context.leadership.within(context.store.amend(&object, patch)).await??;
+            continue;
+        }
         match plan.finalizer {
             Finalizer::Keep => (),
             Finalizer::Add => {

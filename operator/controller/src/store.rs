@@ -103,6 +103,14 @@ impl Store {
         Ok(self.set_finalizers(object, &finalizers, Value::Null).await.map(drop)?)
     }
 
+    /// Applies a merge patch, unless the object has changed.
+    ///
+    /// # Errors
+    /// [`StoreError`]
+    pub async fn amend<K: Managed>(&self, object: &K, patch: Value) -> Result<K, StoreError> {
+        Ok(self.set_finalizers(object, object.finalizers(), patch).await?)
+    }
+
     /// The resource version makes sure that nobody else's finalizer is lost.
     async fn set_finalizers<K: Managed>(
         &self,

@@ -105,9 +105,11 @@ async fn serve(role: Role, settings: &Settings, endpoint: &Path, serving: Gate) 
     let stop = stop_signal()?;
     match role {
         Role::Controller => {
-            let (thin, replicas) =
-                (settings.default_thin.unwrap_or(false), settings.default_replicas.unwrap_or(1));
-            anyhow::ensure!(controller::REPLICAS.contains(&replicas), "--default-replicas must be 1, 2 or 3");
+            let (thin, replicas) = (settings.default_thin.unwrap_or(false), settings.default_replicas);
+            anyhow::ensure!(
+                replicas.is_none_or(|count| controller::REPLICAS.contains(&count)),
+                "--default-replicas must be 1, 2 or 3"
+            );
             let listener = server::bind(endpoint)?;
             serving.open();
             tokio::spawn(controller::label_old_objects(kube.clone()));

@@ -30,7 +30,7 @@ pub struct Settings {
     /// Thin provisioning for classes without the parameter thin; false by default
     #[arg(long, env = "BASALT_DEFAULT_THIN", value_name = "BOOL", help_heading = "Controller")]
     pub default_thin: Option<bool>,
-    /// Number of replicas for classes without the parameter replicas; 1 by default
+    /// Fixed number of replicas for classes without the parameter replicas
     #[arg(long, env = "BASALT_DEFAULT_REPLICAS", value_name = "COUNT", help_heading = "Controller")]
     pub default_replicas: Option<u8>,
     /// Folder with the files endpoints, ca.crt, tls.crt and tls.key; turns the SnapshotMetadata service on

@@ -405,10 +405,7 @@ fn csi_controller(spec: &StorageClusterSpec) -> Workload {
         "--endpoint=/csi/csi.sock".to_owned(),
         format!("--default-thin={}", defaults.thin),
     ];
-    // Left out for 1, so that the image of a version without replication still starts.
-    args.extend(
-        defaults.replicas.filter(|count| *count > 1).map(|count| format!("--default-replicas={count}")),
-    );
+    args.extend(defaults.replicas.map(|count| format!("--default-replicas={count}")));
     let mut pod = Template {
         component: Component::CsiController,
         args,

@@ -84,6 +84,9 @@ pub struct SavedSettings {
     pub labels: BTreeMap<String, String>,
     /// I/O limits of the `Volume`.
     pub limits: Option<crds::limits::Limits>,
+    /// Replica count of the volume; `None` for the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
 }
 
 impl SavedSettings {
@@ -171,6 +174,7 @@ impl ClaimRecord {
             claim_labels: self.claim_labels,
             labels,
             limits: crds::limits::Limits::of(volume.limits.rates(), volume.limits.burst_seconds),
+            replicas: volume.stated_replicas(),
         };
         if saved != SavedSettings::default() {
             annotations.insert(SavedSettings::ANNOTATION.to_owned(), json!(saved).to_string());
@@ -245,7 +249,7 @@ impl VolumeSettings {
         let mut fields = self.spec(spec);
         fields.extend([
             ("size", json!(format_bytes(spec.size.0))),
-            ("replicas", json!(spec.replicas)),
+            ("replicas", json!(spec.stated_replicas())),
             ("thin", json!(spec.thin)),
             ("encrypted", json!(spec.encrypted)),
             ("allowedHosts", json!(spec.allowed_hosts)),

@@ -22,7 +22,7 @@ pub fn inheritance(object: &crds::Volume, former: &Volume) -> Value {
     let mut spec = settings.spec(&former.spec);
     spec.retain(|field, value| asked[field] == defaults[field] && *value != defaults[field]);
     // Rules of the definition tie these to the number of replicas.
-    if object.spec.replicas != i32::from(former.spec.replicas) {
+    if object.spec.replicas.is_some_and(|count| count != i32::from(former.spec.replicas)) {
         spec.remove("topology");
     }
     let absent = |own: &Value, all: Vec<(String, String)>| -> Map<String, Value> {
@@ -38,4 +38,14 @@ pub fn inheritance(object: &crds::Volume, former: &Volume) -> Value {
         "annotations": absent(&json!(object.metadata.annotations), annotations.collect()),
     });
     json!({"metadata": metadata, "spec": spec})
+}
+
+/// Returns a merge patch with the count of an object's volume, if that is fixed and the object leaves it out.
+/// An absent count then always means the default, so a recovery from the disks can trust it. A rollback needs
+/// the patch too: release 0.3.0 reads an absent count as 1, and would delete the other replicas.
+#[must_use]
+pub fn fixed_replicas(object: &crds::Volume, volume: &Volume) -> Option<Value> {
+    let is_own = object.status.as_ref()?.volume_id == Some(volume.id.to_string());
+    let is_missing = is_own && object.spec.replicas.is_none() && object.metadata.deletion_timestamp.is_none();
+    Some(json!({"spec": {"replicas": volume.spec.stated_replicas().filter(|_| is_missing)?}}))
 }

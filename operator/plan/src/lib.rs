@@ -56,7 +56,7 @@ pub use definition::Definition;
 pub use drivers::nvme_status;
 pub use events::{Event, EventKind};
 pub use immutable::contradiction;
-pub use inheritance::inheritance;
+pub use inheritance::{fixed_replicas, inheritance};
 pub use integrity::integrity_status;
 pub use intent::{Intent, Rejection, RejectionKind};
 pub use proofs::Proofs;

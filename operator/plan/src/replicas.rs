@@ -16,6 +16,7 @@ pub(crate) fn observe(present: &Volume, status: &mut VolumeStatus, conditions: &
     let (in_sync, wanted, set) =
         (present.in_sync_count(), present.spec.replicas, present.replication.as_ref());
     status.replicas = present.replica_views().map(entry).collect();
+    status.desired_replicas = Some(wanted.into());
     status.in_sync = Some(format!("{in_sync}/{wanted}"));
     status.epoch_cause = set.and_then(|set| Some(set.last_move.as_ref()?.message.clone()));
     if !present.is_replicated() || present.state == VolumeState::Creating {

@@ -155,8 +155,7 @@ pub fn volume_spec(spec: &VolumeSpec) -> Result<model::VolumeSpec, InvalidSpec> 
     let hosts = spec.allowed_hosts.iter().map(|host| named("spec.allowedHosts", HostNqn::new(host.as_str())));
     Ok(model::VolumeSpec {
         size: bytes(&spec.size)?,
-        replicas: u8::try_from(spec.replicas)
-            .map_err(|source| InvalidSpec::Replicas { value: spec.replicas, source })?,
+        replicas: spec.replicas.map_or(Ok(model::VolumeSpec::REPLICAS_UNSTATED), replica_count)?,
         replica_policy: model::ReplicaPolicy {
             spread_label: replication.spread_label,
             follow_pod: replication.follow_pod,
@@ -186,6 +185,12 @@ pub fn volume_spec(spec: &VolumeSpec) -> Result<model::VolumeSpec, InvalidSpec> 
         checksums: spec.checksums,
         ..model::VolumeSpec::default().with_policy(volume_policy(spec)?)
     })
+}
+
+/// Converts a stated count. Zero must not pass for an unstated one.
+pub(crate) fn replica_count(value: i32) -> Result<u8, InvalidSpec> {
+    let count = std::num::NonZeroI32::try_from(value).and_then(std::num::NonZeroU8::try_from);
+    count.map(u8::from).map_err(|source| InvalidSpec::Replicas { value, source })
 }
 
 /// Settings of a `Volume` that its nodes act on.

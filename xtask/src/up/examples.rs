@@ -31,7 +31,7 @@ pub(super) struct Examples {
 }
 
 /// Object, ready to be applied.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Example {
     pub(super) kind: &'static str,
     pub(super) name: String,

@@ -165,10 +165,14 @@ fn up_as_processes(
         Some((plan, supervisor))
     };
     progress.say("applying crds/examples");
-    kubectl.create_missing(&examples.objects, progress)?;
+    let (nodes, volumes): (Vec<_>, Vec<_>) =
+        examples.objects.iter().cloned().partition(|it| it.kind == NODES);
+    kubectl.create_missing(&nodes, progress)?;
     progress.say("waiting for nodes and volumes to be online");
     let online = |kind: &str, names: &[String]| wait::until_online(state, &kubectl, kind, names, progress);
     online(NODES, &examples.nodes)?;
+    // With all nodes online, a volume begins with all its replicas and needs no rebuild.
+    kubectl.create_missing(&volumes, progress)?;
     let supervisor = match started {
         Some((mut plan, supervisor)) => {
             plan.processes.push(page.process(programs.path("kubectl-basalt"), kubectl.kubeconfig()));

@@ -126,11 +126,6 @@ impl Claim<'_> {
         for (name, value) in wanted.as_object().into_iter().flatten().filter(|it| spec[it.0] != *it.1) {
             warnings.push(format!("the Volume's spec.{name} differs from the class's {value}"));
         }
-        if wanted["replicas"].is_null() && spec["replicas"].as_u64().unwrap_or(1) == 1 {
-            warnings.push(
-                "the volume has one replica, whatever the chart's default: see its spec.replicas".to_owned(),
-            );
-        }
         warnings
     }
 
@@ -221,7 +216,7 @@ mod tests {
     #[test]
     fn no_protection_of_the_class_is_dropped_silently() {
         let class = json!({"parameters": {"replicas": "3", "spreadLabel": "rack", "authentication": "tls"}});
-        let mut claim = Claim { flags: &ClaimArguments::default(), namespace: "shop", name: "db", class };
+        let claim = Claim { flags: &ClaimArguments::default(), namespace: "shop", name: "db", class };
         let mut spec = json!({"replicas": 1});
         assert_eq!(claim.warnings(&spec).len(), 2);
         claim.shape(&mut spec);
@@ -229,8 +224,6 @@ mod tests {
         assert!(claim.warnings(&spec).is_empty());
         let [persistent, _] = claim.objects(&json!({"spec": spec}), &Description::default()).unwrap();
         assert_eq!(persistent["spec"]["csi"]["volumeAttributes"]["authentication"], "tls");
-        claim.class = Value::Null;
-        assert!(claim.warnings(&json!({}))[0].contains("one replica"));
     }
 
     #[test]

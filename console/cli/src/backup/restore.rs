@@ -36,7 +36,7 @@ pub(crate) struct RestoreArguments {
     /// Size of the volume [default: that of the backup]
     #[arg(long, value_parser = parse_bytes)]
     size: Option<u64>,
-    /// Number of replicas [default: the class's parameter, else 1]
+    /// Number of replicas [default: the class's parameter, else as for the backup's volume]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
     replicas: Option<u8>,
     /// Reserve all space of the volume

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::Facts;
 use crate::kubernetes::{KubeError, Kubernetes};
 
-const REPLICAS: u64 = 3;
+const REPLICAS: u64 = basalt_model::VolumeSpec::REPLICAS_DEFAULT as u64;
 /// Kinds and plurals of the objects in the chart's `monitoring.yaml`.
 const MONITORING: [(&str, &str); 2] =
     [("ServiceMonitor", "servicemonitors"), ("PrometheusRule", "prometheusrules")];
@@ -45,7 +45,7 @@ pub(super) fn notes(facts: &Facts) -> Vec<Note> {
 }
 
 fn classes(facts: &Facts, cluster: &Value) -> Option<Note> {
-    let default = cluster["spec"]["volumeDefaults"]["replicas"].as_u64().unwrap_or(1);
+    let default = cluster["spec"]["volumeDefaults"]["replicas"].as_u64().unwrap_or(REPLICAS);
     let mut names = Vec::new();
     for class in facts.classes.as_ref()? {
         let given = class.parameters.as_ref().and_then(|all| all.get("replicas")?.parse::<u64>().ok());
@@ -55,7 +55,7 @@ fn classes(facts: &Facts, cluster: &Value) -> Option<Note> {
     }
     (!names.is_empty()).then(|| Note {
         message: format!("these classes give fewer than {REPLICAS} replicas: {}", names.join(", ")),
-        remedy: "set the value volumeDefaults.replicas, or use a class with the parameter replicas",
+        remedy: "remove the value volumeDefaults.replicas, or use a class without the parameter replicas",
     })
 }
 
@@ -64,7 +64,7 @@ fn volumes(facts: &Facts) -> Option<Note> {
     let few = all.iter().filter(|volume| u64::from(volume.spec.replicas) < REPLICAS).count();
     (few > 0).then(|| Note {
         message: format!("volumes with fewer than {REPLICAS} replicas: {few} of {}", all.len()),
-        remedy: "find them with `kubectl basalt volumes`, and raise spec.replicas",
+        remedy: "find them with `kubectl basalt volumes`, and add storage nodes or raise spec.replicas",
     })
 }
 

@@ -146,7 +146,7 @@ pub(crate) struct VolumeFlags {
     /// Size, for example 10Gi; a volume never shrinks
     #[arg(long)]
     size: Option<String>,
-    /// Number of replicas, from 1 to 3; a new volume has 1
+    /// Number of replicas, from 1 to 3; a new volume has 3, or as many as there are storage nodes
     #[arg(long, value_name = "COUNT")]
     replicas: Option<u8>,
     /// Let a host connect, by its NQN or iSCSI name; repeat it for more

@@ -132,7 +132,6 @@ fn nothing_shrinks_or_goes_without_a_word() {
     for (spec, words) in [
         ("{size: 1Mi}", "never shrinks"),
         ("{replicas: 1}", "--allow-removal"),
-        ("{replicas: null}", "--allow-removal"),
         ("{thin: true}", "spec.thin"),
         ("{source: {snapshot: s}}", "spec.source"),
         ("{volumeId: 00000000-0000-4000-8000-000000000001}", "belongs to volume"),
@@ -140,6 +139,13 @@ fn nothing_shrinks_or_goes_without_a_word() {
         let said = refusal(volume::change(&applied("Volume", spec), &volume));
         assert!(said.contains(words), "{spec}: {said}");
     }
+    let rising = VolumeSpec { replicas_rise: true, ..volume.spec.clone() };
+    let rising = basalt_model::Volume { spec: rising, ..a_volume() };
+    assert!(
+        refusal(volume::change(&applied("Volume", "{replicas: 1}"), &rising)).contains("--allow-removal")
+    );
+    let larger = volume::change(&applied("Volume", "{size: 3Mi}"), &rising).unwrap();
+    assert!(!larger.words(true).contains("replicas"), "another change must not fix the default count");
     let fewer = volume::change(&command(&["change", "volume", "a", "--replicas=1"]), &volume).unwrap();
     assert_eq!(fewer.words(true), "volume a changed (dry run)\n  replicas: 2 -> 1");
     for spec in ["{pools: []}", "{pools: null}", "{pools: [{name: fast, disks: [/dev/y]}]}"] {

@@ -70,9 +70,9 @@ async fn inherited(client: &Client, request: &Request) -> anyhow::Result<Value> 
     let item = client.trashed(id).await?;
     let item =
         item.with_context(|| format!("no volume has the id {id}; `kubectl basalt trash` lists ids"))?;
-    let (replicas, thin) = item.former.map(|former| (former.replicas, former.thin)).unzip();
+    let thin = item.former.map(|former| former.thin);
     let (size, encrypted) = (format_bytes(item.size.0), item.former.map(|former| former.encrypted));
-    Ok(present(json!({ "size": size, "replicas": replicas, "thin": thin, "encrypted": encrypted })))
+    Ok(present(json!({ "size": size, "thin": thin, "encrypted": encrypted })))
 }
 
 pub(super) fn creation(request: &Request, mut spec: Value) -> anyhow::Result<Step> {
@@ -118,7 +118,7 @@ pub(super) fn change(request: &Request, volume: &Volume) -> anyhow::Result<Step>
         spec.size >= volume.spec.size,
         "a volume never shrinks: it has {has}, and {asked} is less; create a smaller one and copy into it"
     );
-    let (has, asked) = (volume.spec.replicas, spec.replicas);
+    let (has, asked) = (volume.spec.replicas, spec.stated_replicas().unwrap_or(volume.spec.replicas));
     ensure!(asked >= has || request.allows_removal, "it has {has} replicas; {asked} needs --allow-removal");
     let change = volume.spec.change_to(&spec);
     ensure!(
@@ -191,7 +191,7 @@ fn sockets(volume: &Volume) -> BTreeSet<Attachment> {
 
 /// Returns a specification and its sockets as the `spec` of a Volume.
 pub(super) fn document(spec: &VolumeSpec, sockets: &BTreeSet<Attachment>) -> Value {
-    let VolumeSpec { size, replicas, replica_policy, thin, read_only, iscsi, allowed_hosts, .. } = spec;
+    let VolumeSpec { size, replica_policy, thin, read_only, iscsi, allowed_hosts, .. } = spec;
     let unless_empty = |fields: Value| Some(present(fields)).filter(|fields| *fields != json!({}));
     let nodes: Vec<_> = sockets.iter().map(|socket| &socket.node).collect();
     let (protocol, has_sockets) = (spec.socket_protocol, !nodes.is_empty());
@@ -202,7 +202,7 @@ pub(super) fn document(spec: &VolumeSpec, sockets: &BTreeSet<Attachment>) -> Val
     };
     present(json!({
         "size": format_bytes(size.0),
-        "replicas": replicas,
+        "replicas": spec.stated_replicas(),
         "thin": thin,
         "encrypted": spec.encrypted.then_some(true),
         "readOnly": read_only,
@@ -341,6 +341,10 @@ pub(super) fn unready(volume: &Volume, counts_replicas: bool) -> anyhow::Result<
     }
     let (in_sync, wanted) = (volume.in_sync_count(), usize::from(volume.spec.replicas));
     let paths: BTreeSet<_> = observed.paths.iter().map(|path| &path.node).collect();
+    // The default count does not wait for a node that is away.
+    let is_short =
+        volume.spec.replicas_rise && volume.replication.as_ref().is_some_and(|set| set.misplaced.is_some());
+    let wanted = if is_short { wanted.min(volume.placements().count()) } else { wanted };
     if counts_replicas && (in_sync != wanted || volume.placements().count() != wanted || paths.len() < wanted)
     {
         let why = message.map_or_else(String::new, |message| format!(": {message}"));

@@ -256,7 +256,7 @@ impl Cluster {
         self.done("restore", item.id, "name=again", "Volume again is created");
         let spec = &self.get("bv again")["spec"];
         let fields = ["volumeId", "size", "replicas", "thin"].map(|field| spec[field].clone());
-        assert_eq!(fields, [json!(item.id), json!("1Gi"), json!(2), json!(true)]);
+        assert_eq!(fields, [json!(item.id), json!("1Gi"), json!(null), json!(true)]);
     }
 
     fn deletes(&self) {

@@ -30,6 +30,7 @@ impl State {
                 self.replicate_volume(context, id, *links);
                 self.replicate_snapshot(context, id, *links);
             }
+            Step::Raise { count } => self.raise_replicas(context, id, *count),
             Step::Rekey { key } => self.rekey(context, id, *key),
             Step::Commit => {
                 let asked = self.volumes.get(&id).zip(self.replication(id));
@@ -81,6 +82,18 @@ impl State {
                 self.annotate(context, id, |known| known.misplaced.clone_from(problem))
             }
             Step::CutLink(problem) => self.annotate(context, id, |known| known.cut_link.clone_from(problem)),
+        }
+    }
+
+    /// Raises a volume's count, unless a user has stated one meanwhile.
+    fn raise_replicas(&mut self, context: &mut Context<'_>, id: VolumeId, count: u8) {
+        if self.volumes.get(&id).is_some_and(|volume| volume.awaits_nodes() && volume.spec.replicas < count) {
+            self.touch_volume(context, id, |volume| {
+                volume.spec.replicas = count;
+                // The new generation voids pending decisions, which might remove a replica.
+                volume.generation += u64::from(volume.replication.is_some());
+            });
+            self.mark_desired_changed(context, id);
         }
     }
 

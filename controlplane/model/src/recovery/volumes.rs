@@ -442,6 +442,9 @@ fn spec_of(evidence: &Evidence<'_>, copies: &Copies) -> Result<VolumeSpec, Inval
         reclaim: ReclaimPolicy::Retain,
         ..VolumeSpec::default()
     });
+    if spec.replicas == VolumeSpec::REPLICAS_UNSTATED {
+        (spec.replicas, spec.replicas_rise) = (copies.count(), true);
+    }
     spec.size = spec.size.min(size);
     spec.encrypted = evidence.key().is_some();
     // A copy may have checksums only because a relative has, so an object that refuses them is believed.

@@ -32,6 +32,8 @@ pub(crate) struct Basis {
 pub(crate) enum Step {
     /// Turns an unreplicated volume or snapshot into a replicated one, with its data as the first replica.
     Replicate(Links),
+    /// Raises a default replica count, because storage nodes have come.
+    Raise { count: u8 },
     /// Replaces a clear-text key, and names the target again at a new epoch.
     Rekey { key: LinkKey },
     /// Adopts the newest in-sync set that the replicas have persisted, after a recovery of the control plane.

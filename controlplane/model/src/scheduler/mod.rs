@@ -11,9 +11,9 @@
 //!
 //! # The review of a volume
 //!
-//! 1. Replicas that a node reports and the state does not list are adopted. A volume without a mirror gets
-//!    one if it needs one. After a recovery of the control plane, the in-sync set is first verified against
-//!    the disks. Each of these cases ends the review.
+//! 1. Replicas that a node reports and the state does not list are adopted. A default count is raised if
+//!    storage nodes have come. A volume without a mirror gets one if it needs one. After a recovery of the
+//!    control plane, the in-sync set is first verified against the disks. Each of these ends the review.
 //! 2. The replicas are ranked, and the best, up to the wanted count, are *retained* (`repair.rs`).
 //! 3. The target is checked (`target.rs`). A failover, a planned move or a change of the in-sync set ends the
 //!    review, since the remaining steps depend on its result.
@@ -66,7 +66,8 @@ pub(crate) use target::missing_host;
 
 use crate::compose::{new_id, new_key};
 use crate::copy_size::Arrivals;
-use crate::ids::{Bytes, NodeName, VolumeId};
+use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
+use crate::node::PoolSpec;
 use crate::placement::{Placement, Service};
 use crate::replication::{Links, Replication};
 use crate::space::Claim;
@@ -103,6 +104,8 @@ pub struct Scheduler {
     unlisted: BTreeMap<VolumeId, BTreeSet<NodeName>>,
     /// Rebuilds that wait for admission, the most urgent first.
     queue: BTreeSet<Rebuild>,
+    /// Last seen pools that count for the default replica count, by node.
+    lasting_pools: BTreeMap<NodeName, Vec<(PoolName, PoolSpec)>>,
     survey: survey::Survey,
     rekeys: rekey::Rekeys,
 }
@@ -167,6 +170,7 @@ impl Scheduler {
                 Change::Node(node) => {
                     self.routine.extend(state.ids_on(node));
                     self.queue_unlisted(state, node);
+                    self.note_pools(state, node);
                 }
                 Change::Volume(id) | Change::VolumeRemoved(id, _) => {
                     self.urgent.insert(*id);
@@ -178,6 +182,7 @@ impl Scheduler {
                 }
                 Change::NodeRemoved(node) => {
                     self.responsive.remove(node);
+                    self.lasting_pools.remove(node);
                 }
                 Change::Member(_) | Change::MemberRemoved(_) | Change::Desired(_) => {}
             }
@@ -241,6 +246,17 @@ impl Scheduler {
         decisions
     }
 
+    /// Queues the volumes that await more nodes, if this node's pools have changed. Most changes of a node are
+    /// reports, which must not scan all volumes.
+    fn note_pools(&mut self, state: &State, name: &NodeName) {
+        let pools = || state.nodes.get(name).into_iter().flat_map(|node| node.lasting_pools());
+        let known = self.lasting_pools.entry(name.clone()).or_default();
+        if !pools().eq(known.iter().map(|(pool, spec)| (pool, spec))) {
+            *known = pools().map(|(pool, spec)| (pool.clone(), spec.clone())).collect();
+            self.routine.extend(state.volumes.values().filter(|it| it.awaits_nodes()).map(|it| it.id));
+        }
+    }
+
     fn queue_unlisted(&mut self, state: &State, node: &NodeName) {
         for id in state.nodes.get(node).into_iter().flat_map(|node| node.observed.unlisted.keys()) {
             self.unlisted.entry(*id).or_default().insert(node.clone());
@@ -284,6 +300,9 @@ impl Scheduler {
         let unlisted = self.adopt_unlisted(state, id, random);
         let steps = match state.replication(id) {
             _ if !unlisted.is_empty() => unlisted,
+            _ if let Some(count) = state.volumes.get(&id).and_then(|it| state.raised_replicas(it)) => {
+                vec![Step::Raise { count }]
+            }
             None => start_replication(state, id, &mut notes.timers, random).into_iter().collect(),
             Some(replication) => {
                 let (responsive, notes) = (&self.responsive, &mut notes);

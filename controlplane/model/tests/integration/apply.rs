@@ -10,6 +10,7 @@ mod balance;
 mod caches;
 mod cordons;
 mod counts;
+mod default_count;
 mod disks;
 mod failover;
 mod imports;

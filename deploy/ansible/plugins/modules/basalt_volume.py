@@ -31,7 +31,9 @@ options:
       - Required for a new volume, unless O(from_snapshot) or O(volume_id) is given.
     type: str
   replicas:
-    description: Number of replicas, from 1 to 3. A new volume has 1. Fewer than before need O(allow_removal).
+    description:
+      - Number of replicas, from 1 to 3. Fewer than before need O(allow_removal).
+      - Without it, a new volume has 3, or as many as there are storage nodes, and gains more as nodes come.
     type: int
   allow_removal:
     description:
@@ -156,7 +158,6 @@ EXAMPLES = r"""
   basalt.storage.basalt_volume:
     name: orders
     size: 100Gi
-    replicas: 3
     allowed_hosts:
       - nqn.2014-08.org.nvmexpress:uuid:5f0c6a7e-6d0c-4f0e-9a53-0c6f3f1c2a11
   delegate_to: "{{ groups.basalt_nodes[0] }}"

@@ -170,7 +170,7 @@ def check_allowed(kube: Kube, release: Json, values: Json, has_run: bool) -> Non
 
 
 def redundancy_warnings(cluster: Json | None, values: Json) -> list[str]:
-    """Names the redundancy that falls, or that the values only seem to give. Both follow the inventory."""
+    """Names the redundancy that falls, or that the values only seem to give."""
     if not cluster:
         return []
     found = []

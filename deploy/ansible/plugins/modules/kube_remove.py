@@ -99,8 +99,8 @@ def remove_node(kube: Kube, cluster: Json, name: str) -> None:
     staying = len(kube.by_name(STORAGE_NODES).keys() - {name})
     if item and staying < replicas:
         kube.warn(
-            f"New claims need {replicas} storage nodes for their replicas, and {staying} stay. Run the "
-            "playbook install with the new inventory."
+            f"New claims need {replicas} storage nodes for their replicas, and {staying} stay. Lower or "
+            "unset basalt_replicas, and run the playbook install."
         )
 
 

@@ -28,7 +28,7 @@ options:
   policy:
     description: Drain policy.
     type: str
-    choices: ["standard", "strict"]
+    choices: ["standard", "strict", "accept-outage"]
     default: "standard"
   timeout:
     description: Longest wait, in seconds.
@@ -61,11 +61,14 @@ from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     write,
 )
 
+# Feature level that brings the policy accept-outage, and the volumes that need it.
+OUTAGE_LEVEL = 21
+
 OPTIONS: dict[str, Json] = {
     "state": {"type": "str", "required": True, "choices": ["released", "returned", "restarted"]},
     "name": {"type": "str"},
     "service": {"type": "str", "choices": ["control", "node"]},
-    "policy": {"type": "str", "choices": ["standard", "strict"], "default": "standard"},
+    "policy": {"type": "str", "choices": ["standard", "strict", "accept-outage"], "default": "standard"},
     "timeout": {"type": "int", "required": True},
 }
 
@@ -111,6 +114,9 @@ def restart(service: Service, member: int | None, params: Json, check_mode: bool
     if is_outdated:
         if service is CONTROL and service.runs_old_program():
             check_feature_level()
+        # A restart of a process is no drain: the hosts of a single replica wait a moment, as in Kubernetes.
+        if params["policy"] == "standard" and ask("status")["cluster"]["featureLevel"] >= OUTAGE_LEVEL:
+            params = {**params, "policy": "accept-outage"}
         release(cordon, member if service is CONTROL else None, params)
     if is_outdated or not service.pid():
         service.restart()

@@ -47,22 +47,13 @@ def converge(params: Json, check_mode: bool) -> Json:
         if old["allowedHosts"] != [HOST]:
             raise BasaltError(f"the test needs the name {VOLUME}, which one of your volumes has")
         ask("delete", "volume", VOLUME, "--retention=0", *wait)
-    replicas = min(3, sum(map(takes_replicas, ask("nodes")["nodes"])))
-    if not replicas:
+    if not any(map(takes_replicas, ask("nodes")["nodes"])):
         raise BasaltError(
             "no node has a pool that takes volumes: set basalt_disks, and see `kubectl-basalt status`"
         )
     try:
-        ask(
-            "create",
-            "volume",
-            VOLUME,
-            "--size=16Mi",
-            "--thin",
-            f"--replicas={replicas}",
-            f"--allow-host={HOST}",
-            *wait,
-        )
+        ask("create", "volume", VOLUME, "--size=16Mi", "--thin", f"--allow-host={HOST}", *wait)
+        replicas = len(ask("volumes", VOLUME)["volumes"][0]["replicaStates"])
         run("kubectl-basalt", f"--config={CLI_CONFIG}", "verify", VOLUME, "--size=4MiB", f"--host-nqn={HOST}")
     except BasaltError:
         with contextlib.suppress(BasaltError):

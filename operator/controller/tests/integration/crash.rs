@@ -16,8 +16,9 @@ fn node_spec(name: &str) -> Value {
     })
 }
 
+/// The daemons of this world run no mirror, so each volume has one replica.
 fn volume_spec(reclaim: &str, node: &str) -> Value {
-    json!({ "size": "1Gi", "reclaimPolicy": reclaim, "topology": { "node": node } })
+    json!({ "size": "1Gi", "replicas": 1, "reclaimPolicy": reclaim, "topology": { "node": node } })
 }
 
 /// A life: nodes and volumes come up, change, and go, some with their data and some without.
@@ -37,7 +38,7 @@ async fn live(fault: Option<Fault>) -> World {
     for (snapshot, reclaim) in [("s", "Delete"), ("kept", "Retain")] {
         world.apiserver.create::<Snapshot>(snapshot, json!({ "volume": "a", "reclaimPolicy": reclaim }));
     }
-    let restored = json!({ "size": "2Gi", "thin": true, "source": { "snapshot": "s" } });
+    let restored = json!({ "size": "2Gi", "replicas": 1, "thin": true, "source": { "snapshot": "s" } });
     world.apiserver.create::<Volume>("r", restored);
     world.settle().await;
     work(&mut world).await;
@@ -141,6 +142,7 @@ async fn a_volume_comes_back_with_its_labels_and_settings() {
         let spec = json!({
             "size": "1Gi", "reclaimPolicy": reclaim, "limits": {"iops": 500}, "readOnly": true, "cache": false,
             "scrubInterval": "1d", "trashRetention": "7d", "allowedHosts": ["*"], "writeCache": "Unsafe",
+            "replicas": 1,
         });
         world.apiserver.create::<Volume>("a", spec);
         work(&mut world).await;
@@ -157,6 +159,7 @@ async fn a_volume_comes_back_with_its_labels_and_settings() {
         work(&mut world).await;
         let object = world.apiserver.get::<Volume>("b").unwrap();
         assert_eq!(json!(object.metadata.labels), json!({"backups": "hourly", "team": "new"}));
+        assert_eq!(object.spec.replicas, Some(1));
         assert_eq!(object.spec.trash_retention, former.spec.trash_retention);
         let spec = world.control.state().volumes()[&id.parse().unwrap()].spec.clone();
         assert_eq!((spec.limits.iops, spec.read_only, spec.uncached), (500, true, true));

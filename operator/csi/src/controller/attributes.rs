@@ -41,11 +41,6 @@ pub(super) async fn modify(
         if wanted.describe(&volume) {
             break volume;
         }
-        if volume.spec.replicas == 1
-            && volume.spec.topology.as_ref().is_some_and(|rules| rules.node.is_some())
-        {
-            wanted.check_one_node()?;
-        }
         if let Some(volume) = call.volumes.patch(&volume, wanted.patch()).await? {
             break volume;
         }
@@ -120,19 +115,9 @@ impl Attributes {
         let limits = volume.spec.limits.clone().unwrap_or_default();
         let rates = limits.rates().map(|rate| rate.map_or(Some(0), basalt_crds::Size::exact_bytes));
         let burst = limits.burst.map_or(Some(0), |time| seconds(&time.to_string()));
-        self.replicas.is_none_or(|count| i32::from(count) == volume.spec.replicas)
+        self.replicas.is_none_or(|count| Some(i32::from(count)) == volume.spec.replicas)
             && self.rates.iter().zip(rates).all(|(asked, has)| asked.is_none() || *asked == has)
             && (self.burst_seconds.is_none() || self.burst_seconds == burst)
-    }
-
-    /// Refuses several replicas, for a volume that is tied to one node.
-    pub(super) fn check_one_node(&self) -> Result<(), Status> {
-        if self.replicas > Some(1) {
-            return Err(Status::invalid_argument(
-                "the StorageClass has the parameter node, and replicas need a node each; leave one out",
-            ));
-        }
-        Ok(())
     }
 
     /// Checks an object that was just written: an apiserver drops the fields that its definition lacks.

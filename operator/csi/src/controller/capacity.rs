@@ -9,7 +9,7 @@ use basalt_crds::cache::Cache;
 use basalt_crds::storage_node::{Pool, PoolState, PoolStatus};
 use basalt_crds::volume::Topology;
 use basalt_model::{
-    Bytes, Claim, DiskHealth, DiskObserved, OverProvisioning, PoolHealth, PoolObserved, Room,
+    Bytes, Claim, DiskHealth, DiskObserved, OverProvisioning, PoolHealth, PoolObserved, Room, VolumeSpec,
 };
 use kube::Api;
 use kube::api::ListParams;
@@ -29,8 +29,8 @@ pub(super) async fn get(
     let Ok(parameters) = Parameters::parse(&request.parameters) else {
         return Ok(v1::GetCapacityResponse { available_capacity: i64::MAX, maximum_volume_size: None });
     };
-    let (thin, replicas) =
-        (parameters.thin.unwrap_or(call.defaults.thin), parameters.replicas_or(call.defaults.replicas));
+    let thin = parameters.thin.unwrap_or(call.defaults.thin);
+    let replicas = parameters.replicas_or(call.defaults.replicas).unwrap_or(VolumeSpec::REPLICAS_DEFAULT);
     // From the apiserver's cache: the provisioner asks once for each node and class.
     let cached = ListParams::default().match_any();
     let mut nodes = Api::<StorageNode>::all(call.kube).list(&cached).await.map_err(apiserver)?.items;
@@ -42,8 +42,8 @@ pub(super) async fn get(
             .collect()
     };
     let nodes: Vec<Vec<u64>> = nodes.iter().map(pools).collect();
-    // A restore can start with fewer replicas than requested. For an empty volume, `CreateVolume` reports
-    // that nodes are missing.
+    // A restore, and a volume with the default count, can start with fewer replicas. For another volume,
+    // `CreateVolume` reports that nodes are missing.
     let eligible = nodes.iter().filter(|pools| !pools.is_empty()).take(replicas.into()).count();
     let (total, largest) = room(&nodes, u8::try_from(eligible).unwrap_or(replicas).max(1));
     Ok(v1::GetCapacityResponse {

@@ -40,8 +40,8 @@ const CALL_TIME_MAX: Duration = Duration::from_secs(60);
 pub struct Defaults {
     /// Thin provisioning.
     pub thin: bool,
-    /// Number of replicas.
-    pub replicas: u8,
+    /// Number of replicas; `None` leaves it to the control plane.
+    pub replicas: Option<u8>,
 }
 
 /// Numbers of replicas that a volume can have.

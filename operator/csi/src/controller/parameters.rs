@@ -82,15 +82,12 @@ impl Parameters {
             })?;
         }
         parameters.attributes = parameters.attributes.with(mutable)?;
-        if parameters.topology.node.is_some() {
-            parameters.attributes.check_one_node()?;
-        }
         Ok(parameters)
     }
 
-    /// Returns the number of replicas. The default does not apply to a class that names one node.
-    pub(super) fn replicas_or(&self, default: u8) -> u8 {
-        self.attributes.replicas.unwrap_or(if self.topology.node.is_some() { 1 } else { default })
+    /// Returns the number of replicas; `None` leaves it to the control plane.
+    pub(super) fn replicas_or(&self, default: Option<u8>) -> Option<u8> {
+        self.attributes.replicas.or(default)
     }
 
     /// Returns true if the volume was made with these parameters. Defaults may have changed since.
@@ -268,8 +265,9 @@ mod tests {
     #[test]
     fn the_default_of_replicas_yields_to_the_class() {
         let classes = [json!({}), json!({"replicas": "2"}), json!({"node": "n"})];
-        assert_eq!(classes.map(|class| parse(class).unwrap().replicas_or(3)), [3, 2, 1]);
-        assert!(parse(json!({"node": "n", "replicas": "2"})).is_err());
+        let classes = classes.map(|class| parse(class).unwrap());
+        assert_eq!(classes.each_ref().map(|class| class.replicas_or(None)), [None, Some(2), None]);
+        assert_eq!(classes.map(|class| class.replicas_or(Some(1))), [1, 2, 1].map(Some));
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub(super) fn companion(volume: &Volume) -> Value {
     metadata["labels"]["velero.io/exclude-from-backup"] = json!("true");
     json!({"apiVersion": format!("{GROUP}/{VERSION}"), "kind": "Volume", "metadata": metadata, "spec": {
         "size": "32Mi",
-        "replicas": volume.spec.replicas,
+        "replicas": volume.desired_replicas(),
         "replication": volume.spec.replication,
         "transport": volume.spec.transport,
         "preferredNode": volume.status.as_ref().and_then(|status| status.target_node.as_ref()),
@@ -36,12 +36,12 @@ pub(super) fn companion(volume: &Volume) -> Value {
 /// begins with one replica, so a degraded volume can be mounted too.
 pub(super) fn companion_change(volume: &Volume, companion: &Volume) -> Option<Value> {
     let replicas = match (&companion.status.as_ref()?.volume_id, condition(companion, "Synced")) {
-        (Some(_), _) => volume.spec.replicas,
+        (Some(_), _) => volume.desired_replicas()?,
         (None, Some(synced)) if matches!(&*synced.reason, "NoRoom" | "WaitingForPool") => 1,
         (None, _) => return None,
     };
     let transport = volume.spec.transport;
-    ((replicas, transport) != (companion.spec.replicas, companion.spec.transport))
+    ((Some(replicas), transport) != (companion.spec.replicas, companion.spec.transport))
         .then(|| json!({"replicas": replicas, "transport": transport}))
 }
 

@@ -93,7 +93,7 @@ impl Host<'_> {
         let offers = |method: &str| {
             let label = format!("attach.basalt.storage/{method}");
             self.machine.has(&label, "true")
-                || (volume.spec.replicas == 1 && self.machine.has(&label, "single-path"))
+                || (volume.desired_replicas() == Some(1) && self.machine.has(&label, "single-path"))
         };
         self.is_ready()
             && self.image.is_some()

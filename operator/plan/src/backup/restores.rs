@@ -25,8 +25,9 @@ use super::{
     Action, CONSENT_ANNOTATION, Change, Memory, NEWER_BACKUP_UNAVAILABLE, Object, Pass, Problem, annotate,
     annotation, internal_owner, is_deleted, is_lost, name, time, uid,
 };
+use crate::claim_record::SavedSettings;
 use crate::condition_reason::ConditionReason;
-use crate::spec::named;
+use crate::spec::{named, replica_count};
 use crate::{Event, EventKind, InvalidSpec, volume_spec};
 
 /// Pause between a standby's listings of its history.
@@ -125,7 +126,7 @@ pub(crate) fn missed_restore(object: &crds::Volume, present: &Volume) -> Option<
         .then(|| ConditionReason::new(NOT_RESTORED, message))
 }
 
-/// Converts the spec of a Volume, with the source and the least size that its restore gives it.
+/// Converts the spec of a Volume, with the source, least size and replica count that its restore gives it.
 pub(crate) fn restored_spec(
     object: &crds::Volume,
     present: Option<&Volume>,
@@ -136,6 +137,9 @@ pub(crate) fn restored_spec(
     }
     let fetched = status.and_then(|status| Size::Text(status.size.clone()?).exact_bytes());
     spec.size = spec.size.max(Bytes(fetched.unwrap_or_default()));
+    if let (None, None, Some(recorded)) = (present, object.spec.replicas, status.and_then(|it| it.replicas)) {
+        spec.replicas = replica_count(recorded)?;
+    }
     let import = status.and_then(|status| status.snapshot.as_deref());
     spec.source = match present {
         Some(present) => present.spec.source.clone(),
@@ -325,6 +329,7 @@ impl<'a> Fetch<'a> {
                 (status.taken_at, status.taken_at_millis) =
                     (time(info.taken_at_ms), info.taken_at_ms.cast_signed());
                 status.size = Some(format_bytes(info.size));
+                status.replicas = SavedSettings::of(&info.description).replicas.map(i32::from);
                 if is_held {
                     self.memory.search.repair_due = self.now + REPAIR_INTERVAL;
                     self.memory.search.is_verified = status.phase == RestorePhase::Promoting;
@@ -475,9 +480,10 @@ impl<'a> Fetch<'a> {
         held: Option<&Snapshot>,
     ) -> Result<Action, InvalidSpec> {
         let (spec, size) = (volume_spec(&self.object.spec)?, Bytes(info.size));
+        let stated = spec.stated_replicas().or(SavedSettings::of(&info.description).replicas);
         let request = ImportRequest {
             volume: named("metadata.name", VolumeName::new(name(&self.object.metadata)))?,
-            spec: VolumeSpec { size: spec.size.max(size), ..spec },
+            spec: VolumeSpec { size: spec.size.max(size), replicas: stated.unwrap_or(spec.replicas), ..spec },
             size,
             block_size: info.block_size,
             data: Bytes(info.stored_bytes).min(size),

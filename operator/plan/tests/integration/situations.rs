@@ -116,7 +116,7 @@ fn a_refused_growth_holds_no_other_change_back() {
     world.change_volume("v", |spec| {
         spec.size = Size::Text("2Ti".to_owned());
         spec.allowed_hosts = vec!["nqn.2026-01.example:another-host".to_owned()];
-        (spec.read_only, spec.replicas, spec.reclaim_policy) = (true, 2, ReclaimPolicy::Retain);
+        (spec.read_only, spec.replicas, spec.reclaim_policy) = (true, Some(2), ReclaimPolicy::Retain);
     });
     world.reconcile_volume("v", Crash::Never);
     let asked = basalt_plan::volume_spec(&world.volumes["v"].spec).unwrap();

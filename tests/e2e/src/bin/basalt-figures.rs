@@ -42,7 +42,7 @@ fn main() -> Result<()> {
     }
     if std::env::args().nth(1).as_deref() == Some("volumes") {
         let count = std::env::args().nth(2).context("no number of volumes")?.parse()?;
-        return many_volumes(&Cluster::up(&state)?, count, "  replicas: 3\n  thin: true\n");
+        return many_volumes(&Cluster::up(&state)?, count, "  thin: true\n");
     }
     let started = Instant::now();
     let cluster = Cluster::up(&state)?;
@@ -128,7 +128,7 @@ fn kubernetes_figures(cluster: &Cluster) -> Result<()> {
         "`kubectl apply` of one Volume until `Online` (median of 5, kubectl's own time included)",
         median(times),
     );
-    many_volumes(cluster, MANY_VOLUMES, "")
+    many_volumes(cluster, MANY_VOLUMES, "  replicas: 1\n")
 }
 
 /// Creates and deletes volumes whose specifications end with these lines.

@@ -1,4 +1,4 @@
-# Namespace and classes of the tests. Volumes lie on node-1, so that the other nodes reach them over the network and may die.
+# Namespace and classes of the tests. Targets begin on node-1, so that the other nodes reach them over the network.
 apiVersion: v1
 kind: Namespace
 metadata: {name: tests}
@@ -37,6 +37,13 @@ metadata: {name: replicated}
 provisioner: basalt.storage
 allowVolumeExpansion: true
 parameters: {attach: fuse, trashRetention: "0", thin: "true", replicas: "3"}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: single}
+provisioner: basalt.storage
+allowVolumeExpansion: true
+parameters: {attach: fuse, trashRetention: "0", node: node-1, thin: "true", replicas: "1"}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass

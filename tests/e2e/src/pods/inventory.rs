@@ -6,6 +6,7 @@ use std::fs;
 use anyhow::Result;
 use basalt_crds::Size;
 use basalt_kube::Nodes;
+use serde_json::Value;
 
 use super::{BASALT, Pods};
 
@@ -23,12 +24,13 @@ const OBJECTS: [&str; 10] = [
 ];
 
 /// Script that lists a node's mounts, state files, folders of pods' volumes and NVMe/TCP peers.
-/// UIDs of pods are left out, because a scenario may start the example's pod anew.
+/// UIDs of pods are left out, because a scenario may start the example's pod anew. So are the daemon's links to
+/// other replicas, which move with the example's target.
 const ON_NODE: &str = r#"set -e
     awk '$5 ~ "kubernetes.io.csi|/shares/|^/run/basalt/" { sub("/pods/[^/]*", "/pods/UID", $5); print "mount", $5 }' /proc/1/mountinfo
     find /run/basalt -xdev -name '*.json' -printf 'state files in %h\n' | uniq -c
     find /var/lib/kubelet/pods -mindepth 4 -maxdepth 4 -path '*~csi/*' -printf 'folder of %f\n'
-    ss --no-header --tcp --numeric state established dport 4420 | awk '{ print "connection to", $4 }'"#;
+    ss --no-header --tcp --numeric --processes state established dport 4420 | awk '!/"basaltd"/ { print "connection to", $4 }'"#;
 
 impl Pods {
     /// Lists objects, attachments, space in pools, mounts, state files, connections and loop devices, one a
@@ -55,8 +57,9 @@ impl Pods {
         }
         // Space is compared with the Volumes, not with an earlier list: the status of a pool is some seconds
         // old.
-        let provisioned = self.total_bytes("storagenodes", "/status/pools/0/provisioned")?;
-        let unexplained = provisioned.abs_diff(self.total_bytes("volumes", "/status/size")?);
+        let provisioned = self.total_bytes("storagenodes", "/status/pools/0/provisioned", |_| 1)?;
+        let replicas = |volume: &Value| volume["status"]["replicas"].as_array().map_or(0, Vec::len) as u64;
+        let unexplained = provisioned.abs_diff(self.total_bytes("volumes", "/status/size", replicas)?);
         lines.extend((unexplained > 0).then(|| format!("pools and Volumes differ by {unexplained} bytes")));
         for node in Nodes::NAMES {
             lines.extend(
@@ -79,11 +82,13 @@ impl Pods {
         Ok(lines)
     }
 
-    /// Returns the sum of a quantity over all objects of a kind.
-    fn total_bytes(&self, kind: &str, field: &str) -> Result<u64> {
+    /// Returns the sum of a quantity over all objects of a kind, each counted `times`.
+    fn total_bytes(&self, kind: &str, field: &str, times: impl Fn(&Value) -> u64) -> Result<u64> {
         let objects = self.list(&format!("{BASALT}/{kind}"))?;
-        let quantities =
-            objects.iter().filter_map(|object| object.pointer(field)).filter(|value| *value != "0");
-        quantities.map(|value| Ok(serde_json::from_value::<Size>(value.clone())?.bytes()?)).sum()
+        let bytes = |object: &Value| match object.pointer(field).filter(|value| *value != "0") {
+            Some(value) => Ok(serde_json::from_value::<Size>(value.clone())?.bytes()? * times(object)),
+            None => Ok(0),
+        };
+        objects.iter().map(bytes).sum()
     }
 }

@@ -46,7 +46,7 @@ pub fn round_trip(pods: &Pods) -> Result<[Pauses; 3]> {
         &[&UPGRADE[..], &[&hold]].concat(),
         (VERSION, level),
     )?;
-    let from_trial = start(pods, "trial", "replicated", "node-3")?;
+    let from_trial = start(pods, "trial", "anywhere", "node-3")?;
 
     let back = workload.roll_out("rollback", &["rollback", "basalt"], PREVIOUS)?;
     from_trial.verify()?;
@@ -55,6 +55,14 @@ pub fn round_trip(pods: &Pods) -> Result<[Pauses; 3]> {
     let last = workload.roll_out("upgrade that raises the level", &UPGRADE, CURRENT)?;
     from_trial.verify()?;
     from_rollback.verify()?;
+    // Each volume keeps the default count of the release that has made it.
+    for (name, count) in [("trial", 3), ("back", 1)] {
+        let volume = Claim::new(name).volume(pods)?;
+        ensure!(
+            volume["spec"]["replicas"] == count && volume["status"]["desiredReplicas"] == count,
+            "{volume}"
+        );
+    }
     workload.attach_again()?;
     Ok([trial, back, last])
 }
@@ -89,7 +97,7 @@ impl<'a> Workload<'a> {
     fn start(pods: &'a Pods, (version, level): (&str, u32)) -> Result<Self> {
         until_release(pods, version, level)?;
         let writers =
-            [start(pods, "single", "ext4", "node-2")?, start(pods, "mirrored", "replicated", "node-2")?];
+            [start(pods, "single", "single", "node-2")?, start(pods, "mirrored", "replicated", "node-2")?];
         Ok(Self { pods, writers })
     }
 
@@ -142,7 +150,7 @@ fn start<'a>(pods: &'a Pods, name: &str, class: &'static str, node: &str) -> Res
     wait_until("the volume is online", || {
         let status = &claim.volume(pods)?["status"];
         ensure!(
-            status["phase"] == "Online" && (!writer.is_replicated() || status["inSync"] == "3/3"),
+            status["phase"] == "Online" && (class != "replicated" || status["inSync"] == "3/3"),
             "{status}"
         );
         Ok(())

@@ -170,12 +170,6 @@ impl<'a> Writer<'a> {
         format!("{}-0", self.claim.name)
     }
 
-    /// Returns true if its volume has several replicas.
-    #[must_use]
-    pub fn is_replicated(&self) -> bool {
-        self.claim.class == "replicated"
-    }
-
     /// Returns the ledger: a line for each record that was acknowledged so far.
     pub fn records(&self) -> Result<String> {
         let mut text = fs::read_to_string(self.claim.ledger(self.pods))?;

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::disks::{NODE, patch};
-use super::{ONLINE_DEADLINE, delete, online, restarted, signal, volume};
+use super::{ONLINE_DEADLINE, delete, online, restarted, signal, unreplicated};
 
 /// Gives the pool of [`NODE`] a cache in this mode, or none, and waits until its status says so.
 pub(super) fn set(cluster: &Cluster, mode: Option<&str>) {
@@ -37,7 +37,7 @@ pub(super) fn set(cluster: &Cluster, mode: Option<&str>) {
 
 pub(super) fn comes_and_goes_under_fio(cluster: &Cluster) {
     let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
-    cluster.apply(&format!("{}  topology:\n    node: {NODE}\n", volume("cached", "16Mi"))).unwrap();
+    cluster.apply(&format!("{}  topology:\n    node: {NODE}\n", unreplicated("cached", "16Mi"))).unwrap();
     let status = online(cluster, "cached")["status"].take();
     let daemon = format!("basaltd-{NODE}");
     let outcome = Guest::new(&image)

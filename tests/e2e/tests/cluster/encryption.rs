@@ -109,7 +109,11 @@ fn nothing_is_left_in_clear(cluster: &Cluster, key: &Value) {
     create(cluster, "clear", &json!({}));
     online(cluster, "clear");
     verify(cluster, "clear", 2 << 40, "--overwrite").unwrap();
-    assert_eq!(count_on_disks(cluster, [1 << 40, 2 << 40]), [0, 1], "only the unencrypted volume is found");
+    assert_eq!(
+        count_on_disks(cluster, [1 << 40, 2 << 40]),
+        [0, 3],
+        "only the unencrypted replicas are found"
+    );
     delete(cluster, "clear");
     let text = unwrapped(cluster, key);
     assert_eq!(text.len(), 128);
@@ -170,7 +174,7 @@ fn a_volume_without_its_key_is_locked(cluster: &Cluster, key: &Value) {
 
 /// Follows one key from the creation of its volume to its destruction.
 pub(super) fn life_of_a_key(cluster: &Cluster) {
-    create(cluster, "sealed", &json!({"encrypted": true, "replicas": 3}));
+    create(cluster, "sealed", &json!({"encrypted": true}));
     online(cluster, "sealed");
     verify(cluster, "sealed", 1 << 40, "--overwrite").unwrap();
     let key = key_of(cluster, "sealed");

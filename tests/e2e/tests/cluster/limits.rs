@@ -35,7 +35,7 @@ pub(super) fn change_live_and_outlive_the_target(cluster: &Cluster) {
 
 /// Applies the Volume, and waits until all its nodes show the limit.
 fn set_limit(cluster: &Cluster, iops: u32) {
-    cluster.apply(&format!("{}  replicas: 3\n  limits: {{iops: {iops}}}\n", volume(NAME, "16Mi"))).unwrap();
+    cluster.apply(&format!("{}  limits: {{iops: {iops}}}\n", volume(NAME, "16Mi"))).unwrap();
     let object = online(cluster, NAME);
     until(&format!("three nodes show {iops} IOPS"), ONLINE_DEADLINE, || {
         let shown = samples(cluster, &object, "basalt_volume_limit_iops", "total");

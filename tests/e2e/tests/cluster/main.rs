@@ -181,6 +181,11 @@ fn volume(name: &str, size: &str) -> String {
     )
 }
 
+/// Manifest of a volume with one replica, for a host that knows one path and must outlast its daemon.
+fn unreplicated(name: &str, size: &str) -> String {
+    volume(name, size) + "  replicas: 1\n"
+}
+
 fn phase(object: &Value) -> &str {
     object["status"]["phase"].as_str().unwrap_or_default()
 }
@@ -206,11 +211,14 @@ fn verify(cluster: &Cluster, object: &Value) -> Result<String, basalt_e2e::Error
     host(cluster, object, &["--seed=1"])
 }
 
-/// Verifies the volume once a daemon is back: statuses tell the state that was reported last.
-fn verify_soon(cluster: &Cluster, object: &Value) {
+/// Verifies the volume once a daemon is back or its target has moved: statuses tell the state that was
+/// reported last.
+fn verify_soon(cluster: &Cluster, name: &str) {
     // An attempt that was cut short leaves a part of the pattern.
-    until("the volume is served", ONLINE_DEADLINE, || host(cluster, object, &["--seed=1", "--overwrite"]))
-        .unwrap();
+    until("the volume is served", ONLINE_DEADLINE, || {
+        host(cluster, &online(cluster, name), &["--seed=1", "--overwrite"])
+    })
+    .unwrap();
 }
 
 fn host(cluster: &Cluster, object: &Value, args: &[&str]) -> Result<String, basalt_e2e::Error> {
@@ -239,6 +247,7 @@ fn up_announces_what_scripts_need(cluster: &Cluster) {
         path["port"]
     );
     assert_eq!(volumes, [&expected]);
+    assert!(object["spec"]["replicas"].is_null() && object["status"]["inSync"] == "3/3", "{object}");
     assert_eq!(lines.last(), Some(&expected));
     let table = cluster.kubectl(&["get", "bsn,bv"], "").unwrap();
     let table = String::from_utf8(table.stdout).unwrap();
@@ -322,7 +331,7 @@ fn protected(cluster: &Cluster, object: &Value) {
         })
         .unwrap();
     set(false);
-    verify_soon(cluster, object);
+    verify_soon(cluster, name);
 }
 
 fn every_query_of_dashboards_and_rules_is_answered(cluster: &Cluster) {
@@ -435,7 +444,7 @@ fn use_while_watched(cluster: &Cluster, prometheus: &Prometheus) -> String {
 
 fn linux_keeps_its_volume_when_the_daemon_is_killed(cluster: &Cluster) {
     let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
-    cluster.apply(&volume("linux", "320Mi")).unwrap();
+    cluster.apply(&unreplicated("linux", "320Mi")).unwrap();
     let object = online(cluster, "linux");
     let path = &object["status"]["paths"][0];
     let process = format!("basaltd-{}", path["node"].as_str().unwrap());
@@ -447,7 +456,7 @@ fn linux_keeps_its_volume_when_the_daemon_is_killed(cluster: &Cluster) {
         .env("NQN", object["status"]["nqn"].as_str().unwrap())
         .env("SIZE", &(320u64 << 20).to_string())
         .env("GROWN", &grown.to_string())
-        .hook("grow", |_| i32::from(cluster.apply(&volume("linux", "448Mi")).is_err()))
+        .hook("grow", |_| i32::from(cluster.apply(&unreplicated("linux", "448Mi")).is_err()))
         .hook("kill", |_| {
             killed.set(cluster.pid(&process).unwrap());
             signal(cluster, &process, Signal::KILL);
@@ -475,15 +484,14 @@ fn every_process_survives_sigkill(cluster: &Cluster) {
         // Proof that the whole path works again: a new object reaches a daemon and is reported back.
         let name = format!("after-{process}");
         applied(cluster, &volume(&name, "16Mi"));
-        let object = online(cluster, &name);
-        verify_soon(cluster, &object);
+        verify_soon(cluster, &name);
         let old = online(cluster, "survivor");
-        for field in ["nqn", "uuid", "volumeId", "paths"] {
+        for field in ["nqn", "uuid", "volumeId"] {
             assert_eq!(old["status"][field], before["status"][field], "{field} after {process} was killed");
         }
         delete(cluster, &name);
     }
-    verify_soon(cluster, &before);
+    verify_soon(cluster, "survivor");
     delete(cluster, "survivor");
 }
 
@@ -496,13 +504,12 @@ fn a_daemon_that_hangs_shows_as_offline(cluster: &Cluster) {
     let noticed = cluster
         .wait("storagenodes", &node, NOTICED_DEADLINE, "offline", |object| phase(object) == "Offline")
         .and_then(|_| {
-            cluster.wait("volumes", "data", NOTICED_DEADLINE, "unavailable", |object| !is_online(object))
+            cluster.wait("volumes", "data", NOTICED_DEADLINE, "not online", |object| !is_online(object))
         });
     signal(cluster, &process, Signal::CONT);
     noticed.unwrap();
     cluster.wait("storagenodes", &node, ONLINE_DEADLINE, "online", is_online).unwrap();
-    let object = online(cluster, "data");
-    verify_soon(cluster, &object);
+    verify_soon(cluster, "data");
 }
 
 fn an_apiserver_that_hangs_does_no_harm(cluster: &Cluster) {

@@ -8,12 +8,12 @@ use basalt_wait::until;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{ONLINE_DEADLINE, delete, online, other_host, restarted, signal, volume};
+use super::{ONLINE_DEADLINE, delete, online, other_host, restarted, signal, unreplicated};
 
 pub(super) fn outlive_daemons_and_leaders(cluster: &Cluster) {
     let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
     for kernel in Kernel::ALL {
-        cluster.apply(&volume("reserved", "64Mi")).unwrap();
+        cluster.apply(&unreplicated("reserved", "64Mi")).unwrap();
         let object = online(cluster, "reserved");
         let (path, nqn) = (&object["status"]["paths"][0], object["status"]["nqn"].as_str().unwrap());
         let port = path["port"].as_u64().unwrap().try_into().unwrap();

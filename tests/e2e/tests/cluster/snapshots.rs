@@ -13,9 +13,10 @@ use super::{ONLINE_DEADLINE, delete, is_online, online, phase};
 /// the discard.
 const REPORTED_DEADLINE: Duration = Duration::from_secs(90);
 
+/// Manifest of a volume with one replica: the guest finds the restored volume at the address of the first.
 fn thin(name: &str, more: &str) -> String {
     format!(
-        "apiVersion: basalt.storage/v1alpha1\nkind: Volume\nmetadata:\n  name: {name}\nspec:\n  size: 320Mi\n  thin: true\n  \
+        "apiVersion: basalt.storage/v1alpha1\nkind: Volume\nmetadata:\n  name: {name}\nspec:\n  size: 320Mi\n  thin: true\n  replicas: 1\n  \
          allowedHosts: [\"*\"]\n{more}"
     )
 }
@@ -47,7 +48,7 @@ fn comes_down_to(cluster: &Cluster, name: &str, most: u64) -> Result<(), basalt_
     let provisioned = |object: &Value| bytes(&object["status"]["pools"][0]["committed"]);
     // The space of thick volumes stays taken, and so does that of the thin example.
     let example = cluster.get("volumes", "data")?.unwrap_or_default()["status"].take();
-    let most = most + if example["replicas"][0]["node"] == node { bytes(&example["used"]) } else { 0 };
+    let most = most + bytes(&example["used"]);
     let fits = |object: &Value| bytes(&object["status"]["used"]) <= provisioned(object) + most + (8 << 20);
     cluster.wait("storagenodes", &node, REPORTED_DEADLINE, "given space back", fits)?;
     Ok(())

@@ -16,7 +16,7 @@ const HERE: &str = "node-2";
 
 pub(super) fn a_guest_outlives_its_target_and_its_daemon(cluster: &Cluster) {
     let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
-    let spec = format!("replicas: 3\n  transport: vhost\n  vhost: {{nodes: [{HERE}]}}");
+    let spec = format!("transport: vhost\n  vhost: {{nodes: [{HERE}]}}");
     cluster.apply(&volume(DISK, "64Mi").replace("allowedHosts: [\"*\"]", &spec)).unwrap();
     move_to(cluster, "node-1", "tcp");
     let object =
@@ -47,7 +47,7 @@ pub(super) fn a_guest_outlives_its_target_and_its_daemon(cluster: &Cluster) {
 
 pub(super) fn scsi_and_nvme_controllers(cluster: &Cluster) {
     let image = Image::ensure(&mut |text| eprintln!("{text}")).unwrap();
-    let spec = format!("replicas: 3\n  transport: vhost-scsi\n  vhost: {{nodes: [{HERE}]}}");
+    let spec = format!("transport: vhost-scsi\n  vhost: {{nodes: [{HERE}]}}");
     cluster.apply(&volume(DISK, "32Mi").replace("allowedHosts: [\"*\"]", &spec)).unwrap();
     let (mut paths, mut before) = (Vec::new(), "");
     for (transport, suffix, modules, disk, mib) in [

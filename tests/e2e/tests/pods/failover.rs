@@ -69,7 +69,7 @@ pub(super) fn released_by_the_operator(pods: &Pods) -> Result<()> {
 
 /// The node with the volume, the operator and the CSI controller dies. The pod waits, and sees no error.
 pub(super) fn storage_node_killed(pods: &Pods) -> Result<()> {
-    let writer = Writer::start(pods, &Claim::new("waiting"), &WORKERS)?;
+    let writer = Writer::start(pods, &Claim { class: "single", ..Claim::new("waiting") }, &WORKERS)?;
     writer.verify()?;
     pods.nodes().kill("node-1")?;
     pods.nodes().boot("node-1")?;
@@ -128,8 +128,6 @@ pub(super) fn readmit(pods: &Pods, writer: &Writer<'_>, node: &str) -> Result<()
     wait_until(&format!("{node} has let go of the volume"), || {
         let mut held = pods.inventory()?;
         held.retain(|line| line.starts_with(node) || line.contains(&format!("/nodes/{node}:")));
-        // The daemon of a target keeps connections to the other replicas.
-        held.retain(|line| !(writer.is_replicated() && line.contains("connection to")));
         ensure!(held.is_empty(), "{held:#?}");
         Ok(())
     })?;

@@ -224,7 +224,8 @@ impl<'a> Host<'a> {
     const NQN: &'static str = "nqn.2014-08.org.example:level-5";
 
     fn start(pods: &'a Pods) -> Result<Self> {
-        let spec = json!({"size": "128Mi", "thin": true, "allowedHosts": [Self::NQN], "reclaimPolicy": "Delete", "trashRetention": 0});
+        // The host knows one path, and its stall is that of a daemon's restart.
+        let spec = json!({"size": "128Mi", "replicas": 1, "thin": true, "allowedHosts": [Self::NQN], "reclaimPolicy": "Delete", "trashRetention": 0});
         pods.apply(&[json!({"apiVersion": "basalt.storage/v1alpha1", "kind": "Volume", "metadata": {"name": Self::NAME}, "spec": spec})])?;
         let host_id = uuid::Uuid::new_v4();
         let attached = wait_until("the host has a device", || {

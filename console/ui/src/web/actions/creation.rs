@@ -27,10 +27,10 @@ pub(super) struct Cloned {
 }
 
 pub(super) fn volume(input: &Input<'_>) -> Result<Request, ActionError> {
-    let (name, size, replicas) = (input.name("name")?, format_bytes(input.size()?), input.replicas()?);
-    let form = input.form;
+    let (name, size, form) = (input.name("name")?, format_bytes(input.size()?), input.form);
+    let replicas = (!form.get("replicas").is_empty()).then(|| input.replicas()).transpose()?;
     if !input.state.has_kubernetes {
-        let replicas = replicas.to_string();
+        let replicas = replicas.map(|count| count.to_string()).unwrap_or_default();
         let mut flags = vec![("size", &*size), ("replicas", &replicas)];
         flags.extend(form.list("hosts").map(|host| ("allow-host", host)));
         flags.extend(form.has("unsafe").then_some(("write-cache", "Unsafe")));
@@ -108,7 +108,7 @@ impl Cloned {
             let spec = spec_like(*like, *size, "source", &json!({"snapshot": snapshot}));
             return Ok(Request::create(Kind::VOLUME, None, name, spec));
         }
-        let flags = [("from-snapshot", snapshot), ("replicas", &like.replicas.to_string())];
+        let flags = [("from-snapshot", snapshot)];
         Ok(Request::plugin(&["create", "volume", name, if like.thin { "--thin" } else { "" }], &flags))
     }
 
@@ -129,10 +129,11 @@ pub(super) fn resources(bytes: u64) -> Value {
     json!({"requests": {"storage": format_bytes(bytes)}})
 }
 
-/// Returns the `spec` of a Volume whose data comes from the `origin` in this field.
+/// Returns the `spec` of a Volume whose data comes from the `origin` in this field. It states no count, so
+/// a clone gets the default, and adopted data keeps its own.
 fn spec_like(like: FormerSpec, size: Bytes, field: &str, origin: &Value) -> Value {
     json!({
-        "size": format_bytes(size.0), "replicas": like.replicas, "thin": like.thin,
+        "size": format_bytes(size.0), "thin": like.thin,
         "encrypted": like.encrypted.then_some(true), field: origin,
     })
 }

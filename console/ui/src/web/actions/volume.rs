@@ -121,7 +121,10 @@ impl Change {
         Ok(vec![match (self.verb, claim) {
             (Verb::Plugin(request), _) => request,
             (Verb::Replicas { count, unconfirmed: Some(phrase) }, _)
-                if volume.spec()["replicas"].as_u64() > Some(count.into()) =>
+                if volume.spec()["replicas"]
+                    .as_u64()
+                    .or(volume.object.data["status"]["desiredReplicas"].as_u64())
+                    > Some(count.into()) =>
             {
                 return Err(ActionError::Unconfirmed(phrase));
             }

@@ -39,11 +39,10 @@ pub(super) fn restore(Context { fields, title, .. }: &Context<'_>, backup: &Stor
         ("volume", "A volume without a claim"),
         ("standby", "A standby, which follows the newest backup until you promote it"),
     ]);
-    let counts = options(&[("", "As the class says, else 1"), ("1", "1"), ("2", "2"), ("3", "3")]);
     let fields = html! {
         (fields.text("name", "Name; for a claim, NAMESPACE/CLAIM", &format!("{title}-restored"), true))
         (fields.choice("as", "Restore as", kinds, if title.contains('/') { "claim" } else { "volume" }))
-        div.inline { (fields.choice("replicas", "Replicas", counts, "")) }
+        (fields.replicas_or("As the class or the backup says"))
         (fields.text("class", CLASS, "", false))
     };
     Form::new(format!("Restore {title}"), explanation, fields, "Restore")

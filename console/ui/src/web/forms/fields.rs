@@ -73,6 +73,13 @@ impl Fields<'_> {
         html! { div.inline { (self.choice("replicas", "Replicas", counts.collect(), &default.to_string())) } }
     }
 
+    /// Returns the choice of a replica count that begins unstated, under this label.
+    pub(super) fn replicas_or(&self, unstated: &str) -> Markup {
+        let counts = (1..=Replication::COUNT_MAX).map(|count| (count.to_string(), count.to_string()));
+        let counts = [(String::new(), unstated.to_owned())].into_iter().chain(counts);
+        html! { div.inline { (self.choice("replicas", "Replicas", counts.collect(), "")) } }
+    }
+
     pub(super) fn confirm(&self, phrase: &str) -> Markup {
         self.text("confirm", &format!("To confirm, type {phrase}"), "", true)
     }

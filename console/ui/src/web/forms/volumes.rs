@@ -2,7 +2,7 @@
 
 use basalt_crds::format_bytes;
 use basalt_crds::limits::Limits;
-use basalt_model::{ReclaimPolicy, Replication, RevertRefusal, Volume};
+use basalt_model::{ReclaimPolicy, RevertRefusal, Volume};
 use k8s_openapi::jiff::Timestamp;
 use maud::html;
 use serde_json::{Value, json};
@@ -21,10 +21,9 @@ pub(super) fn create(Context { state, fields, .. }: &Context<'_>) -> Form {
         "Creates a volume for hosts that connect by themselves."
         @if state.has_kubernetes { " A pod needs " a href="action?do=create-claim" { "a claim" } " instead." }
     };
-    let nodes = state.records.nodes.iter().filter(|node| node.liveness.is_live()).count();
     let fields = html! {
         div.pairs { (fields.text("name", "Name", "", true)) (fields.text("size", "Size", "10Gi", true)) }
-        (fields.replicas(nodes.clamp(1, Replication::COUNT_MAX.into())))
+        (fields.replicas_or("Default"))
         (fields.tick("thin", "on", "Thin: take space only when it is written", true))
         (fields.tick("unsafe", "on", "Unsafe write cache: a power failure loses unflushed writes", false))
         @if state.has_kubernetes { (fields.tick("encrypted", "on", "Encrypted", false)) }

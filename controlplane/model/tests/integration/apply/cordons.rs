@@ -113,6 +113,38 @@ fn of_nodes_that_are_all_cordoned_at_once_one_is_released() {
 }
 
 #[test]
+fn two_of_three_replicas_are_never_released_at_once() {
+    let mut cluster = Cluster::new(3, 0, &[3]);
+    (0..3).for_each(|n| cluster.request(n, DrainPolicy::Standard, false));
+    cluster.settle();
+    assert_eq!(cluster.may_stop(), [0]);
+    assert_says(&cluster.says(1), &["TooFewReplicas", "volume v0", "node n0, and uncordon it"]);
+    cluster.uncordon(0);
+    cluster.settle();
+    assert_eq!(cluster.may_stop(), [1]);
+
+    let mut cluster = Cluster::new(3, 0, &[3]);
+    cluster.played.lose(2);
+    assert_says(&cluster.cordon(1, DrainPolicy::Standard), &["TooFewReplicas", "replica on node n2"]);
+    assert_says(&cluster.cordon(2, DrainPolicy::Standard), &["NodeReleased"]);
+}
+
+#[test]
+fn the_only_replica_is_released_only_if_somebody_has_accepted_that() {
+    let mut cluster = Cluster::new(1, 1, &[VolumeSpec::REPLICAS_UNSTATED]);
+    assert_says(
+        &cluster.cordon(0, DrainPolicy::Standard),
+        &["OnlyReplica", "volume v0", "add a storage node"],
+    );
+    cluster.played.count(1).unwrap();
+    cluster.settle();
+    assert_says(&cluster.says(0), &["NodeReleased", "only copy of volume v0"]);
+
+    let mut cluster = Cluster::new(1, 1, &[VolumeSpec::REPLICAS_UNSTATED]);
+    assert_says(&cluster.cordon(0, DrainPolicy::AcceptOutage), &["NodeReleased", "only copy of volume v0"]);
+}
+
+#[test]
 fn a_dead_member_blocks_the_others_and_not_its_own_node() {
     let mut cluster = Cluster::new(3, 3, &[3]);
     cluster.played.lose(2);

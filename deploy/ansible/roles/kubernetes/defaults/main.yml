@@ -21,7 +21,6 @@ basalt_helm_values: {}
 basalt_helm_arguments: []
 basalt_storage_class: basalt
 basalt_default_class: false
-basalt_replicas: "{{ [basalt_node_hosts | length, 3] | min }}"
 basalt_node_spec: {}
 basalt_smoke_test: true
 

@@ -85,7 +85,7 @@ argument_specs:
         type: bool
         default: false
       basalt_replicas:
-        description: Replicas of each new volume. The default is the number of storage nodes, at most 3.
+        description: Fixed number of replicas of each new claim. Unset, it has 3, or one on each storage node.
         type: int
       basalt_node_spec:
         description: Further fields of the host's StorageNode, such as C(cores) and C(listeners).

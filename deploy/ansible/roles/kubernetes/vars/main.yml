@@ -17,11 +17,11 @@ basalt_kubernetes_own_values:
     default: "{{ basalt_default_class | bool }}"
 
 # The numbers are made within one expression, since Ansible before 2.19 turns a templated number into text.
-# The replicas are a default and not a parameter of the class, which could not follow a growing cluster.
+# The replicas are a default and not a parameter of the class, which could not be changed later.
 basalt_kubernetes_values: >-
   {{ basalt_kubernetes_own_values
-     | combine({'memberCount': 3 if basalt_node_hosts | length >= 3 else 1,
-                'volumeDefaults': {'replicas': basalt_replicas | int} },
+     | combine({'memberCount': 3 if basalt_node_hosts | length >= 3 else 1},
+               {'volumeDefaults': {'replicas': basalt_replicas | int} } if basalt_replicas is defined else {},
                basalt_helm_values, recursive=true) }}
 
 basalt_kubernetes_hosts: "{{ ansible_play_hosts | select('in', basalt_node_hosts) | list }}"

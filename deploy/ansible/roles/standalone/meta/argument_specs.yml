@@ -43,9 +43,11 @@ argument_specs:
         type: bool
         default: false
       basalt_stop_policy: &stop_policy
-        description: With V(strict), neither a volume's only copy nor the only member is ever stopped.
+        description:
+          - With V(strict), neither a volume's only copy nor the only member is ever stopped.
+          - With V(accept-outage), a host stops even if volumes have their only replica there for lack of nodes.
         type: str
-        choices: [standard, strict]
+        choices: [standard, strict, accept-outage]
         default: standard
       basalt_timeout: &timeout
         description: Longest wait for each step, in seconds, such as for a node's replicas to catch up.

@@ -215,6 +215,20 @@ fn a_restore_waits_for_the_very_backup_and_a_spec_that_fits() {
 }
 
 #[test]
+fn a_restore_gets_the_count_that_its_backup_has_recorded() {
+    for stated in [None, Some(1)] {
+        let mut rig = Rig::new();
+        rig.edit("data")["replicas"] = json!(stated);
+        (0..5).for_each(|_| rig.round());
+        let id = rig.back_up("b");
+        rig.restore(id, false);
+        rig.content();
+        let state = rig.control.state();
+        assert_eq!(state.volume_named(&"copy".parse().unwrap()).unwrap().spec.stated_replicas(), stated);
+    }
+}
+
+#[test]
 fn a_standby_never_goes_back_and_is_promoted_without_its_store() {
     let mut rig = Rig::new();
     let first = rig.back_up("first");

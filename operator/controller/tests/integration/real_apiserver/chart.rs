@@ -145,10 +145,10 @@ fn options_give_their_objects_and_texts_stay_texts() {
 }
 
 #[test]
-fn the_production_values_give_three_replicas_and_monitoring() {
+fn the_production_values_give_three_members_and_monitoring() {
     let objects = render(&["--values", &format!("{CHART}/values-production.yaml")]);
     let spec = storage_cluster(&objects).spec;
-    assert_eq!((spec.member_count, spec.volume_defaults.replicas), (3, Some(3)));
+    assert_eq!((spec.member_count, spec.volume_defaults.replicas), (3, None));
     assert!(find(&objects, "StorageClass", "basalt")["parameters"]["replicas"].is_null());
     find(&objects, "ServiceMonitor", "basalt");
     find(&objects, "PrometheusRule", "basalt");

@@ -12,10 +12,11 @@ fn raised(rebuilt_percent: u8) -> World {
     world.create_node("m");
     world.create_volume("v", ReclaimPolicy::Delete);
     world.change_volume("v", |spec| {
+        spec.replicas = Some(1);
         spec.topology = Some(Topology { node: Some("n".to_owned()), ..Topology::default() })
     });
     world.come_to_rest();
-    world.change_volume("v", |spec| spec.replicas = 2);
+    world.change_volume("v", |spec| spec.replicas = Some(2));
     world.schedule();
     world
 }
@@ -53,7 +54,7 @@ fn a_volume_is_degraded_and_ready_until_its_rebuild_ends() {
     was_told(&world, EventKind::Normal, "ReplicaRebuilding", "node m");
     was_told(&world, EventKind::Normal, "ReplicaInSync", "node m");
 
-    world.change_volume("v", |spec| spec.replicas = 1);
+    world.change_volume("v", |spec| spec.replicas = Some(1));
     world.schedule();
     assert_eq!(volume(&world).in_sync.as_deref(), Some("1/1"));
     was_told(&world, EventKind::Normal, "ReplicaRemoved", "node m");
@@ -123,9 +124,40 @@ fn a_drain_moves_the_target_at_once_and_the_replica_when_there_is_room() {
 fn a_node_with_a_single_copy_is_not_called_drained() {
     let mut world = online();
     world.control.rebuilt_percent = 40;
+    world.change_volume("v", |spec| spec.replicas = Some(1));
     world.create_node("m");
     drain(&mut world);
     assert_eq!(condition(&node(&world).conditions, "Drained"), ("False", "Draining", "left to move: v"));
+}
+
+#[test]
+fn a_volume_that_states_no_count_gains_a_replica_with_each_node() {
+    let mut world = online();
+    world.control.rebuilt_percent = 100;
+    for (node, count) in [("m", 2), ("o", 3), ("p", 3)] {
+        world.create_node(node);
+        world.schedule();
+        let status = volume(&world);
+        assert_eq!((status.desired_replicas, status.in_sync.clone()), (Some(count), Some(format!("{count}/{count}"))));
+    }
+    let present = world.control.state.volumes().values().next().unwrap();
+    assert_eq!(basalt_plan::fixed_replicas(&world.volumes["v"], present), None);
+}
+
+/// Below level 21 the default is fixed at creation, and a rollback would read an absent count as 1.
+#[test]
+fn a_fixed_count_that_the_object_leaves_out_is_kept_and_written_back() {
+    let mut world = World::new();
+    world.control = Control::at_level(1, FeatureLevel::RELEASE_0_3);
+    ["n", "m"].into_iter().for_each(|node| world.create_node(node));
+    world.come_to_rest();
+    world.create_volume("v", ReclaimPolicy::Delete);
+    world.schedule();
+    world.create_node("o");
+    world.schedule();
+    let present = world.control.state.volumes().values().next().unwrap();
+    let patch = basalt_plan::fixed_replicas(&world.volumes["v"], present);
+    assert_eq!(patch, Some(serde_json::json!({"spec": {"replicas": 2}})));
 }
 
 #[test]
@@ -135,7 +167,7 @@ fn replicas_wait_for_their_feature_level() {
     world.create_node("n");
     world.create_volume("v", ReclaimPolicy::Delete);
     world.come_to_rest();
-    world.change_volume("v", |spec| spec.replicas = 2);
+    world.change_volume("v", |spec| spec.replicas = Some(2));
     world.come_to_rest();
     let (status, _, message) = condition(&volume(&world).conditions, "Synced");
     assert!(status == "False" && message.contains("level 7"), "{message}");

@@ -73,7 +73,7 @@ fn round_trip(cluster: &Cluster, store: &Store) {
 pub(super) fn encrypted_and_replicated(cluster: &Cluster) {
     let store = Store::folder(cluster);
     let site = Site::new(cluster, &store, json!({}));
-    site.create_original(json!({"size": "16Mi", "encrypted": true, "replicas": 3}));
+    site.create_original(json!({"size": "16Mi", "encrypted": true}));
     site.write(OLD, 6);
     site.finish("create original --name=first");
     cluster.basalt(&["volume", "move", "original"]).unwrap();
@@ -91,7 +91,7 @@ pub(super) fn encrypted_and_replicated(cluster: &Cluster) {
     refused(store.backup("export second image --key-file=wrong"), "another backup key");
     assert!(!store.path("image").exists() && store.export("second") == expected);
 
-    site.finish("restore first --volume=restored --replicas=3 --size=32Mi --allow-host=*");
+    site.finish("restore first --volume=restored --size=32Mi --allow-host=*");
     site.status("volumes", "restored", |status| status["inSync"] == "3/3");
     cluster.basalt(&["volume", "move", "restored"]).unwrap();
     site.check("restored", OLD, 6);
@@ -250,7 +250,7 @@ pub(super) fn of_an_unchanged_tebibyte(cluster: &Cluster) {
     let before = cluster.get("storagenodes", NODE).unwrap().unwrap()["spec"]["pools"].take();
     let large = json!({"name": "large", "disks": [disk.path()], "overProvisioningPercent": 10_000});
     patch(cluster, &json!([before[0], large]));
-    site.create_original(json!({"size": "1Ti"}));
+    site.create_original(json!({"size": "1Ti", "replicas": 1}));
     site.write(OLD, 64);
     site.finish("create original");
     let mut times = [(); 5].map(|()| {

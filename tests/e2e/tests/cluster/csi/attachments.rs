@@ -14,7 +14,8 @@ use crate::{ONLINE_DEADLINE, is_online, online, signal};
 pub(crate) fn a_node_that_is_cut_off_never_writes_again(cluster: &Cluster) {
     add_nodes(cluster);
     let csi = Controller::start(cluster);
-    csi.create(claim("moved", MIB, &[("node", "node-2")])).unwrap();
+    // With more replicas, another target would take over from the one that hangs.
+    csi.create(claim("moved", MIB, &[("node", "node-2"), ("replicas", "1")])).unwrap();
     let context = csi.publish("moved", "a", ONCE).unwrap();
     assert_eq!(context["hostId"], kubectl(cluster, "get node a --output=jsonpath={.metadata.uid}"));
     let first = csi.connect("moved", &context).unwrap();

@@ -81,8 +81,8 @@ pub(crate) fn a_claim_gets_its_volume_or_leaves_nothing(cluster: &Cluster) {
         let request = v1::GetCapacityRequest { parameters: claim("", 0, parameters).parameters };
         csi.call(Client::get_capacity, request).unwrap().available_capacity
     };
-    let rooms =
-        [room(&[("zone", "mars")]), room(&[("node", "node-3")]), room(&[]), room(&[("thin", "true")])];
+    let single = [("replicas", "1"), ("thin", "true")];
+    let rooms = [&[("zone", "mars")][..], &[], &single[..1], &single].map(room);
     assert!(rooms[0] == 0 && rooms.is_sorted_by(|less, more| less < more), "{rooms:?}");
     assert_eq!(room(&[("thin", "yes")]), i64::MAX, "the scheduler lets the claim through to its refusal");
 }

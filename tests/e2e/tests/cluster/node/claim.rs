@@ -34,6 +34,11 @@ impl<'a> Claim<'a> {
         Self::create(machine, method, form, json!({"size": "320Mi"}))
     }
 
+    /// The same with one replica, and so one path.
+    pub(super) fn unreplicated(machine: &'a Machine<'a>, method: &'a str, form: &'a str) -> Self {
+        Self::create(machine, method, form, json!({"size": "320Mi", "replicas": 1}))
+    }
+
     /// The same with two replicas, made and published by the controller service for a class with this
     /// `transport`.
     pub(super) fn replicated(machine: &'a Machine<'a>, transport: &'a str, form: &'a str) -> Self {

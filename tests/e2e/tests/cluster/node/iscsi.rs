@@ -76,7 +76,7 @@ pub(crate) fn a_claim_fails_over(cluster: &Cluster) {
 pub(crate) fn all_outages(cluster: &Cluster, kernel: Kernel) {
     with_portals(cluster, kernel, |machine| {
         machine.sh(START_DAEMONS);
-        let claim = Claim::new(machine, "iscsi", "ext4");
+        let claim = Claim::unreplicated(machine, "iscsi", "ext4");
         claim.mount();
         claim.write();
         claim.sh("start_load $pod/load");
@@ -103,7 +103,7 @@ pub(crate) fn crashes(cluster: &Cluster) {
 pub(crate) fn both_protocols_share_data_and_reservations(cluster: &Cluster) {
     with_portals(cluster, Kernel::V6_12, |machine| {
         let hosts = ["iqn.2026-01.example:guest".to_owned(), machine.sh("cat /etc/nvme/hostnqn")];
-        let spec = json!({"size": "64Mi", "transport": "iscsi", "allowedHosts": hosts});
+        let spec = json!({"size": "64Mi", "replicas": 1, "transport": "iscsi", "allowedHosts": hosts});
         cluster.apply_spec("Volume", "both", &spec).unwrap();
         let has_portal = |object: &Value| object["status"]["portals"][0].is_object();
         let status =

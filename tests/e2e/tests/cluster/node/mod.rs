@@ -68,7 +68,7 @@ pub(super) fn trims_xfs(cluster: &Cluster) {
 
 pub(super) fn linux_6_1(cluster: &Cluster) {
     Machine::guest(cluster, Kernel::V6_1, |machine| {
-        let claim = in_use(machine, "auto", "xfs", "/dev/nvme");
+        let claim = in_use(Claim::new(machine, "auto", "xfs"), "/dev/nvme");
         logins::await_authentication(&claim, "Address");
         outages::a_cut_off(&claim);
         claim.delete();
@@ -80,13 +80,13 @@ pub(super) fn linux_6_1(cluster: &Cluster) {
 
 pub(super) fn linux_6_12(cluster: &Cluster) {
     Machine::guest(cluster, Kernel::V6_12, |machine| {
-        let claim = in_use(machine, "auto", "ext4", "/dev/nvme");
+        let claim = in_use(Claim::new(machine, "auto", "ext4"), "/dev/nvme");
         logins::await_authentication(&claim, "DhChap");
         assert!(logins::refusal_of_impostor(&claim).contains("authentication failed"));
         logins::keys_rotate(&claim);
         claim.delete();
         logins::another_address_is_refused(machine);
-        in_use(machine, "ublk", "ext4", "/dev/ublk").delete();
+        in_use(Claim::new(machine, "ublk", "ext4"), "/dev/ublk").delete();
         machine.await_label("ublk", true);
         machine.sh("not compgen -G '/sys/class/nvme/*'; not compgen -G '/dev/ublkb*'");
     });
@@ -101,11 +101,10 @@ pub(super) fn without_multipath(cluster: &Cluster) {
         &[],
         |machine| {
             machine.await_label("nvme-tcp", "single-path");
-            let claim = in_use(machine, "auto", "ext4", "/dev/nvme");
+            let claim = in_use(Claim::unreplicated(machine, "auto", "ext4"), "/dev/nvme");
             outages::a_cut_off(&claim);
             claim.delete();
-            let replicated =
-                Claim::create(machine, "auto", "ext4", serde_json::json!({"size": "320Mi", "replicas": 2}));
+            let replicated = Claim::new(machine, "auto", "ext4");
             let refusal = replicated.stage().unwrap_err();
             assert!(refusal.message().contains("nvme_core.multipath=Y"), "{refusal}");
             replicated.delete();
@@ -125,7 +124,7 @@ pub(super) fn all_outages(cluster: &Cluster, kernel: Kernel, method: &str) {
         raw.publish().unwrap();
         raw.grow();
         raw.delete();
-        let claim = Claim::new(machine, method, "ext4");
+        let claim = Claim::unreplicated(machine, method, "ext4");
         claim.mount();
         claim.write();
         outages::the_target_moves(&claim);
@@ -141,8 +140,8 @@ pub(super) fn all_outages(cluster: &Cluster, kernel: Kernel, method: &str) {
 }
 
 /// Returns a mounted volume with data, which has grown and has outlived its daemon under load.
-fn in_use<'a>(machine: &'a Machine, method: &'a str, form: &'a str, device: &str) -> Claim<'a> {
-    let claim = Claim::new(machine, method, form);
+fn in_use<'a>(claim: Claim<'a>, device: &str) -> Claim<'a> {
+    let (machine, form) = (claim.machine, claim.form);
     let began = Instant::now();
     claim.mount();
     eprintln!(

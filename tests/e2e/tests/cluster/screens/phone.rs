@@ -49,7 +49,7 @@ pub(crate) fn every_action_works_on_a_phone(cluster: &Cluster) {
 impl Phone<'_> {
     fn creates_clones_and_reverts(&mut self) {
         self.open("volumes");
-        let fields = [("name", "tap"), ("size", "16Mi"), ("replicas", "1"), ("hosts", "*")];
+        let fields = [("name", "tap"), ("size", "16Mi"), ("hosts", "*")];
         self.act("Create a volume", &fields, "kubectl create");
         self.use_data("tap", "--seed=1", "--overwrite");
         self.tap("tap");

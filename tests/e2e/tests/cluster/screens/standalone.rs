@@ -49,8 +49,8 @@ pub(crate) fn the_page_and_top_need_no_kubernetes() {
         machine.plugin(&format!("volumes {name}"))["volumes"][0]["id"].as_str().unwrap().to_owned()
     };
     shows("", "All is well");
-    act("create", "", "name=disk&size=16Mi&replicas=1&thin=on&hosts=*");
-    shows("?done=1", "kubectl-basalt create volume disk --thin --size=16Mi --replicas=1 '--allow-host=*'");
+    act("create", "", "name=disk&size=16Mi&thin=on&hosts=*");
+    shows("?done=1", "kubectl-basalt create volume disk --thin --size=16Mi '--allow-host=*'");
     let disk = id("disk");
     let top = machine.plugin("top --interval=1");
     assert_eq!(top["volumes"][0]["iops"].as_f64(), Some(0.0), "{top}");

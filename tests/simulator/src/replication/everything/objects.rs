@@ -131,7 +131,7 @@ impl World {
             }
             Mutation::UpdateVolume { name, uid: None, change } => self.edit_volume(&name, |spec| {
                 spec.size = change.size.map_or(spec.size.clone(), |size| Size::Bytes(size.0));
-                spec.replicas = change.replicas.map_or(spec.replicas, i32::from);
+                spec.replicas = change.replicas.map(i32::from).or(spec.replicas);
             }),
             Mutation::DeleteVolume { name, uid: None, retention } => {
                 let object = objects.volumes.get_mut(name.as_str())?;
@@ -307,7 +307,7 @@ fn object_spec(spec: &VolumeSpec, adopt: Option<VolumeId>) -> crds::volume::Volu
         |node| crds::volume::Topology { node: Some(node), pool: None, pool_labels: BTreeMap::new() };
     crds::volume::VolumeSpec {
         size: Size::Bytes(spec.size.0),
-        replicas: spec.replicas.into(),
+        replicas: spec.stated_replicas().map(i32::from),
         thin: spec.thin,
         encrypted: spec.encrypted,
         checksums: spec.checksums,
