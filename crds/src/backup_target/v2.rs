@@ -74,8 +74,8 @@ pub struct BackupTargetSpec {
     #[x_kube(validation = rules::name_of("credentialsSecret", "Secret in Basalt's namespace"))]
     pub credentials_secret: Option<String>,
 
-    /// Name of a Secret in Basalt's namespace whose entry `key` is the backup key. Encrypted volumes need it,
-    /// so keep a copy outside the cluster. A restore also tries the other entries, which may hold older keys.
+    /// Name of a Secret in Basalt's namespace whose entry `key` is the backup key. It encrypts all backups,
+    /// so keep a copy outside the cluster. The other entries may hold the keys of older backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     #[x_kube(validation = rules::name_of("keySecret", "Secret in Basalt's namespace"))]

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use basalt_backup::{Reply, Store};
 use basalt_calls::v2::{StoreConfig, StoreUrl};
-use basalt_calls::{Failure, FailureKind};
+use basalt_calls::{Failure, FailureKind, Keyring};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -40,6 +40,7 @@ const READ_BYTES_MAX: usize = 64 << 20;
 pub struct Target {
     backend: Backend,
     read_only: bool,
+    keys: Keyring,
     runtime: Handle,
 }
 
@@ -113,7 +114,7 @@ impl Target {
             }
             _ => return Err(invalid("this kind of store is unknown")),
         };
-        Ok(Self { backend, read_only: config.read_only, runtime: Handle::current() })
+        Ok(Self { backend, read_only: config.read_only, keys: config.keys, runtime: Handle::current() })
     }
 
     fn spawn<T: Send + 'static>(
@@ -147,6 +148,10 @@ impl Target {
 }
 
 impl Store for Target {
+    fn keyring(&self) -> Keyring {
+        self.keys.clone()
+    }
+
     fn compute(&self, work: Box<dyn FnOnce() + Send>) {
         self.runtime.spawn(async { work() });
     }

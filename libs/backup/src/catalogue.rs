@@ -12,7 +12,7 @@ use crate::{Result, Store};
 /// Describes a published backup.
 ///
 /// # Errors
-/// `NotFound`, `Damaged`, or the store's failure.
+/// `NotFound`, `Damaged`, `KeyNeeded`, or the store's failure.
 pub async fn describe(store: &dyn Store, id: BackupId) -> Result<BackupInfo> {
     let triage = Triage::new(store, id.history);
     Ok(triage.history().find(id.backup).await?.info)
@@ -31,10 +31,11 @@ pub async fn histories(store: &dyn Store) -> Result<Vec<VolumeId>> {
 }
 
 /// Lists the backups that follow `after`: by history, and the newest data first. Fewer than `limit` are the
-/// end. It skips nothing, so the first of a history is its newest.
+/// end. It skips only older backups whose key is missing, so the first of a history is its newest.
 ///
 /// # Errors
-/// `Unavailable` if `after` has been deleted or the target is incomplete, `Damaged`, or the store's failure.
+/// `Unavailable` if `after` has been deleted or the target is incomplete, `Damaged`, `KeyNeeded`, or the
+/// store's failure.
 pub async fn list(
     store: &dyn Store,
     history: Option<VolumeId>,
@@ -66,7 +67,7 @@ pub async fn survey(
     };
     ids.retain(|id| Some(*id) > passed && after.is_none_or(|after| *id >= after.history));
     let room = |page: &BackupPage| limit.saturating_sub(page.backups.len() + page.damaged.len());
-    let mut page = BackupPage::default();
+    let (mut page, keys) = (BackupPage::default(), store.keyring());
     for id in ids {
         let (history, after) = (History { store, id }, after.filter(|after| after.history == id));
         let last_run = if after.is_none() { history.last_run().await? } else { 0 };
@@ -79,6 +80,9 @@ pub async fn survey(
         if let Some(after) = after {
             entries.truncate(entries.iter().position(|entry| entry.id == after.backup).ok_or_else(conflict)?);
         }
+        let (count, newest) = (entries.len(), entries.last().map(|it| it.id).filter(|_| after.is_none()));
+        entries.retain(|it| Some(it.id) == newest || it.key.is_none_or(|key| keys.find(key).is_some()));
+        page.locked += if after.is_none() { count - entries.len() } else { 0 };
         while !entries.is_empty() {
             let batch = entries.split_off(entries.len().saturating_sub(room(&page).clamp(1, REQUESTS_MAX)));
             let last = BackupId { history: id, backup: batch[0].id };
@@ -104,5 +108,5 @@ pub async fn survey(
 }
 
 fn is_unreadable(failure: &Failure) -> bool {
-    matches!(failure.kind, FailureKind::Damaged | FailureKind::Unsupported)
+    matches!(failure.kind, FailureKind::Damaged | FailureKind::Unsupported | FailureKind::KeyNeeded)
 }

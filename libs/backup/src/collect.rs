@@ -3,6 +3,8 @@
 //! A run reuses only the tree that its head names, and no name is used twice. So an item that is dead under
 //! one head is dead under all later ones. Collection needs no lock, and its requests may arrive at any later
 //! time.
+//!
+//! A tree whose key is missing cannot be walked. It reaches no pack of a later run, so only those are judged.
 
 mod mark;
 
@@ -13,7 +15,7 @@ use basalt_clock::{mark, planted};
 use futures::future::try_join_all;
 use uuid::Uuid;
 
-use crate::failure::{conflict, is_damage, is_full};
+use crate::failure::{conflict, is_damage, is_full, is_locked};
 use crate::history::{Head, History, REQUESTS_MAX, TRIES_MAX};
 use crate::pack::{self, EXCESS_BYTES_MAX, Form, HEADER_BYTES, PACK_BYTES, PackId};
 use crate::page::Pointer;
@@ -34,7 +36,8 @@ const ITEMS_PER_WALK: usize = 200_000;
 ///
 /// # Errors
 /// `Damaged` if another backup's index is unreadable: this backup is then gone, but its space is not freed.
-/// `Unavailable` if the target is an incomplete copy. Otherwise the store's failure.
+/// `KeyNeeded` if this or a later backup is locked: nothing has changed then. `Unavailable` if the target is an
+/// incomplete copy. Otherwise the store's failure.
 pub async fn delete(store: &dyn Store, id: BackupId) -> Result<()> {
     delete_among(store, id, &[]).await
 }
@@ -93,7 +96,7 @@ async fn free_before_commit(history: History<'_>, id: Uuid, others: &[Uuid]) -> 
         // Dry run: the backup stays whole if damage would stop the collection.
         head.backups.retain(|other| other.id != id);
         if !planted!("backup-manifest-deleted-in-vain") {
-            mark::walk(&Reader::new(history), &roots(history, &head).await?, &mut |_| ()).await?;
+            mark::walk(&Reader::new(history), &roots(history, &head).await?.0, &mut |_| ()).await?;
         }
         history.store.delete(&history.key("manifests", entry.run)).await?;
         head = without_half_deleted(history, id, others).await?;
@@ -143,6 +146,7 @@ async fn unpublish(history: History<'_>, id: Uuid) -> Result<Head> {
             }
             return Ok(head);
         }
+        check_keys(history, &head, id).await?;
         head.remove(id);
         if history.propose(&head).await? && planted!("backup-create-believed") {
             return Ok(Head { number: head.number + 1, ..head });
@@ -151,16 +155,32 @@ async fn unpublish(history: History<'_>, id: Uuid) -> Result<Head> {
     Err(conflict())
 }
 
+/// Refuses to delete a backup that is locked, or whose packs a locked backup may need.
+async fn check_keys(history: History<'_>, head: &Head, id: Uuid) -> Result<()> {
+    let (Some(own), keys) = (head.entry(id), history.store.keyring()) else { return Ok(()) };
+    for entry in head.backups.iter().filter(|it| it.run >= own.run) {
+        if entry.key.is_some_and(|key| keys.find(key).is_none()) {
+            match history.manifest(*entry).await {
+                // The removal of its manifest gives up a backup whose key is lost.
+                Err(failure) if is_damage(&failure) => {}
+                manifest => drop(manifest?),
+            }
+        }
+    }
+    Ok(())
+}
+
 async fn collect(history: History<'_>, head: &Head, compaction: Compaction) -> Result<()> {
     let published: BTreeSet<u32> = head.backups.iter().map(|entry| entry.run).collect();
     history.prune("manifests", &|run| !head.is_open(run) && !published.contains(&run)).await?;
     history.prune("checkpoints", &|run| !head.is_open(run)).await?;
     history.prune_heads(head).await?;
-    let roots = roots(history, head).await?;
+    let (roots, last_locked) = roots(history, head).await?;
+    let is_judged = |run: u32| !head.is_open(run) && Some(run) > last_locked;
     let collector = Collector { history, reader: Reader::new(history), roots, compaction };
     let (mut folders, mut packs) = (history.numbers("packs").await?, Vec::new());
     while let Some(folder) = folders.pop() {
-        packs.extend(history.packs(folder).await?.into_iter().filter(|(pack, _)| !head.is_open(pack.run)));
+        packs.extend(history.packs(folder).await?.into_iter().filter(|(pack, _)| is_judged(pack.run)));
         if packs.len() >= PACKS_PER_WALK || folders.is_empty() {
             collector.sweep(std::mem::take(&mut packs)).await?;
         }
@@ -168,16 +188,30 @@ async fn collect(history: History<'_>, head: &Head, compaction: Compaction) -> R
     Ok(())
 }
 
-async fn roots(history: History<'_>, head: &Head) -> Result<BTreeSet<Pointer>> {
-    let mut roots = BTreeSet::new();
-    if !planted!("backup-parent-not-pinned") {
-        roots.extend(head.pending.iter().filter_map(|run| run.start.root));
+/// Returns the roots of all live trees that can be opened, and the last run of any other.
+async fn roots(history: History<'_>, head: &Head) -> Result<(BTreeSet<Pointer>, Option<u32>)> {
+    let (mut roots, mut last_locked) = (BTreeSet::new(), None);
+    for run in head.pending.iter().filter(|_| !planted!("backup-parent-not-pinned")) {
+        match run.origin(history) {
+            Ok(origin) => roots.extend(origin.start.root),
+            Err(_) => last_locked = last_locked.max(Some(run.number)),
+        }
     }
     for entries in head.backups.chunks(REQUESTS_MAX) {
-        let manifests = try_join_all(entries.iter().map(|entry| history.manifest(*entry))).await?;
-        roots.extend(manifests.iter().filter_map(|manifest| manifest.root));
+        let reads = entries.iter().map(|entry| async {
+            match history.manifest(*entry).await {
+                Err(failure) if is_locked(&failure) => Ok(None),
+                manifest => manifest.map(Some),
+            }
+        });
+        for (entry, manifest) in entries.iter().zip(try_join_all(reads).await?) {
+            match manifest {
+                Some(manifest) => roots.extend(manifest.root),
+                None => last_locked = last_locked.max(Some(entry.run)),
+            }
+        }
     }
-    Ok(roots)
+    Ok((roots, last_locked))
 }
 
 /// Treatment of sparse packs. Only a committed head may compact: the names of copies rely on its live items.

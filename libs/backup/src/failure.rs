@@ -1,6 +1,6 @@
 //! Failures that several operations share.
 
-use basalt_calls::{BackupId, Failure, FailureKind};
+use basalt_calls::{BackupId, Failure, FailureKind, StoreKeyId};
 
 pub(crate) fn damaged(key: &str, problem: &str) -> Failure {
     let remedy = "put a good copy back, or delete the backups that need it";
@@ -10,6 +10,14 @@ pub(crate) fn damaged(key: &str, problem: &str) -> Failure {
 pub(crate) fn unreadable(key: &str, cause: &str) -> Failure {
     let remedy = "it may be whole, so repair that cause and verify again before you delete a backup";
     Failure::new(FailureKind::Damaged, format!("the object {key} cannot be read ({cause}): {remedy}"))
+}
+
+pub(crate) fn locked(key: &str, id: StoreKeyId) -> Failure {
+    let message = format!(
+        "the object {key} is encrypted with another backup key, whose id is {id}: add that key to the Secret of \
+         the target's spec.keySecret, or give it to the command with --key-file"
+    );
+    Failure::new(FailureKind::KeyNeeded, message)
 }
 
 pub(crate) fn missing(key: &str) -> Failure {
@@ -29,6 +37,10 @@ pub(crate) fn conflict() -> Failure {
 
 pub(crate) fn is_damage(failure: &Failure) -> bool {
     failure.kind == FailureKind::Damaged
+}
+
+pub(crate) fn is_locked(failure: &Failure) -> bool {
+    failure.kind == FailureKind::KeyNeeded
 }
 
 pub(crate) fn is_full(failure: &Failure) -> bool {

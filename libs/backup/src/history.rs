@@ -4,17 +4,19 @@
 //! answer proves nothing: a repeated request finds its own object, and a late one succeeds on a number that
 //! was pruned. So every job loops: it loads the head, stops if that shows its change, and proposes otherwise.
 
+mod order;
 mod rebuild;
 
-use basalt_calls::{BackupId, BackupInfo, Failure};
+use basalt_calls::{BackupId, BackupInfo, Failure, StoreKey, StoreKeyId};
 use basalt_clock::planted;
 use basalt_ids::VolumeId;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::document::Document;
-use crate::failure::{conflict, damaged, is_damage, missing, not_found};
+use crate::cipher::Stored;
+use crate::document::{Document, VERSION_ENCRYPTED};
+use crate::failure::{conflict, damaged, is_damage, is_locked, missing, not_found};
 use crate::holes::Holes;
 use crate::pack::{Form, PackId};
 use crate::page::{Pointer, SIZE_MAX};
@@ -59,17 +61,28 @@ pub(crate) struct Head {
 pub(crate) struct Entry {
     pub(crate) id: Uuid,
     pub(crate) run: u32,
-    pub(crate) taken_at_ms: u64,
+    /// Time of a clear backup. That of an encrypted one is only in its manifest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) taken_at_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) key: Option<StoreKeyId>,
 }
 
 /// Run: one attempt at a backup.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Run {
     pub(crate) id: Uuid,
     /// Number of the head that began it, which is in the names of all its objects.
     #[serde(rename = "run")]
     pub(crate) number: u32,
     pub(crate) nonce: Uuid,
+    #[serde(flatten)]
+    origin: Stored<Origin>,
+}
+
+/// Origin of a run: the snapshot that it reads, and the tree that it inherits.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Origin {
     pub(crate) snapshot: VolumeId,
     /// Snapshot that the tree holds from its position on, if that is known.
     pub(crate) base: Option<VolumeId>,
@@ -99,21 +112,52 @@ pub(crate) struct Manifest {
 /// Version of a document with holes. An older reader would take them for zeroes, and refuses it.
 const VERSION_WITH_HOLES: u32 = 2;
 
-impl Document for Head {}
+impl Document for Head {
+    const VERSIONS: &[u32] = &[1, VERSION_ENCRYPTED];
+
+    fn version(&self) -> u32 {
+        let mut keys = self.backups.iter().map(|entry| entry.key).chain(self.pending.iter().map(Run::key));
+        if keys.any(|key| key.is_some()) { VERSION_ENCRYPTED } else { 1 }
+    }
+}
 
 impl Document for Checkpoint {
-    const VERSION_MAX: u32 = VERSION_WITH_HOLES;
-
     fn version(&self) -> u32 {
         if self.has_holes { VERSION_WITH_HOLES } else { 1 }
     }
 }
 
 impl Document for Manifest {
-    const VERSION_MAX: u32 = VERSION_WITH_HOLES;
-
     fn version(&self) -> u32 {
         if self.holes.is_empty() { 1 } else { VERSION_WITH_HOLES }
+    }
+}
+
+impl Run {
+    /// Makes the run of a backup for the successor of `head`.
+    pub(crate) fn new(
+        history: History<'_>,
+        head: &Head,
+        (id, nonce): (Uuid, Uuid),
+        origin: Origin,
+        key: Option<&StoreKey>,
+    ) -> Self {
+        let number = head.number + 1;
+        Self { id, number, nonce, origin: Stored::new(key, &history.key("pending", number), origin) }
+    }
+
+    pub(crate) fn key(&self) -> Option<StoreKeyId> {
+        self.origin.key()
+    }
+
+    /// Opens the origin. Fails with `KeyNeeded` or `Damaged`.
+    pub(crate) fn origin(&self, history: History<'_>) -> Result<Origin> {
+        self.origin.clone().open(&history.store.keyring(), &history.key("pending", self.number))
+    }
+
+    /// Returns the entry of its backup, without a time.
+    pub(crate) fn entry(&self) -> Entry {
+        Entry { id: self.id, run: self.number, taken_at_ms: None, key: self.key() }
     }
 }
 
@@ -128,12 +172,6 @@ impl Head {
         self.backups.last().copied().filter(|newest| Some(newest.run) > self.rebuilt)
     }
 
-    pub(crate) fn publish(&mut self, entry: Entry) {
-        self.pending.retain(|run| run.id != entry.id);
-        self.backups.push(entry);
-        self.backups.sort_by_key(|entry| entry.taken_at_ms);
-    }
-
     /// Replaces a backup, or its run, by a tombstone.
     pub(crate) fn remove(&mut self, id: Uuid) {
         self.backups.retain(|entry| entry.id != id);
@@ -146,8 +184,8 @@ impl Head {
         self.backups.iter().find(|entry| entry.id == id).copied()
     }
 
-    pub(crate) fn run(&self, id: Uuid) -> Option<Run> {
-        self.pending.iter().find(|run| run.id == id).copied()
+    pub(crate) fn run(&self, id: Uuid) -> Option<&Run> {
+        self.pending.iter().find(|run| run.id == id)
     }
 
     /// Returns true if a run may still publish, so that none of its objects is garbage.
@@ -250,20 +288,25 @@ impl History<'_> {
 
     pub(crate) async fn manifest(self, entry: Entry) -> Result<Manifest> {
         let (key, id) = (self.key("manifests", entry.run), BackupId { history: self.id, backup: entry.id });
-        match document::read::<Manifest>(self.store, &key).await? {
+        match document::get::<Manifest>(self.store, &key, entry.key).await? {
             Some(manifest) if !manifest.holes.are_valid(manifest.info.size) => {
                 Err(damaged(&key, "its holes are invalid"))
             }
-            Some(manifest) if manifest.info.id == id && manifest.info.size <= SIZE_MAX => Ok(manifest),
+            Some(manifest)
+                if (manifest.info.id, manifest.info.key_id) == (id, entry.key)
+                    && manifest.info.size <= SIZE_MAX =>
+            {
+                Ok(manifest)
+            }
             Some(_) => Err(damaged(&key, "it describes another backup")),
             None => Err(missing(&key)),
         }
     }
 
-    /// Tells damage from a deletion that has overtaken a read, and names the damaged backup.
+    /// Tells damage from a deletion that has overtaken a read, and names the damaged or locked backup.
     pub(crate) async fn unless_deleted<T>(self, backup: Uuid, mut read: Result<T>) -> Result<T> {
         if let Err(failure) = &mut read
-            && is_damage(failure)
+            && (is_damage(failure) || is_locked(failure))
         {
             self.published(backup).await?;
             failure.message = format!("backup {}: {failure}", BackupId { history: self.id, backup });

@@ -1,12 +1,13 @@
 //! Backups of snapshots in an object store: the format, and the logic that writes, reads and deletes them.
 //!
 //! The crate does no I/O and reads no clock. Each operation is a future over a [`Store`] and a [`Source`] or
-//! [`Sink`]. It hashes and compresses on the thread that polls it, and may be dropped at any point. A `nonce`
-//! is a fresh random number for each call.
+//! [`Sink`]. It hashes, compresses and encrypts on the thread that polls it, and may be dropped at any point.
+//! A `nonce` is a fresh random number for each call.
 //!
 //! `docs/internals/backup-format.md` has the format and its rules. Begin reading at `history.rs`.
 
 mod catalogue;
+mod cipher;
 mod collect;
 mod document;
 mod failure;

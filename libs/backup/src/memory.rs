@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
-use basalt_calls::{BackupId, BackupInfo, Changes, Description};
+use basalt_calls::{BackupId, BackupInfo, Changes, Description, Keyring};
 use basalt_ids::VolumeId;
 
 use crate::page::{CHUNK, CHUNK_BYTES, ZEROES};
@@ -19,6 +19,8 @@ const RANGES_PER_PAGE: usize = 5;
 pub struct MemoryStore {
     /// The objects by key.
     pub objects: RefCell<BTreeMap<String, Vec<u8>>>,
+    /// The keys of its backups.
+    pub keyring: RefCell<Keyring>,
 }
 
 /// Sparse image. A clone shares its chunks, like a snapshot.
@@ -36,6 +38,10 @@ pub struct MemoryImage {
 }
 
 impl Store for MemoryStore {
+    fn keyring(&self) -> Keyring {
+        self.keyring.borrow().clone()
+    }
+
     fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>> {
         let Range { start, end } = range.unwrap_or(0..u64::MAX);
         let objects = self.objects.borrow();
@@ -86,6 +92,7 @@ impl MemoryImage {
             sent_bytes: 0,
             description,
             key: None,
+            key_id: None,
         }
     }
 

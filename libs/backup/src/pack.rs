@@ -4,10 +4,16 @@
 //! pack           0 "BSLTPAK1"   8 bytes of items     12 items
 //! compact copy   0 "BSLTCPY1"   8 number of items    12 former offset and length of each; then the items
 //! ```
+//!
+//! The compact copy of an encrypted pack begins with "BSLTCPY2", and its table is encrypted too: the lengths
+//! of compressed chunks would tell of their content.
 
+use basalt_calls::StoreKey;
+use basalt_ids::VolumeId;
 use lz4_flex::block;
 use serde::{Deserialize, Serialize};
 
+use crate::cipher::{self, RECORD_EXCESS_BYTES, TAG_BYTES};
 use crate::page::{self, CHUNK_BYTES, Page, Pointer, ZEROES, hash, word};
 
 pub(crate) const HEADER_BYTES: usize = 12;
@@ -18,6 +24,7 @@ pub(crate) const EXCESS_BYTES_MAX: usize = 4 << 20;
 
 const PACK_MAGIC: &[u8] = b"BSLTPAK1";
 const COPY_MAGIC: &[u8] = b"BSLTCPY1";
+const ENCRYPTED_COPY_MAGIC: &[u8] = b"BSLTCPY2";
 const ROW_BYTES: usize = 8;
 /// Packs of one run that share a folder. So no listing grows with the size of the volume.
 const PACKS_PER_FOLDER: u32 = 1024;
@@ -61,16 +68,18 @@ impl PackId {
 
 /// Builder of a run's packs, one after the other.
 pub(crate) struct PackWriter {
+    history: VolumeId,
     id: PackId,
+    key: Option<StoreKey>,
     pack_bytes: usize,
     bytes: Vec<u8>,
     compressed: Vec<u8>,
 }
 
 impl PackWriter {
-    pub(crate) fn new(run: u32, pack_bytes: usize) -> Self {
+    pub(crate) fn new(history: VolumeId, run: u32, key: Option<StoreKey>, pack_bytes: usize) -> Self {
         let compressed = vec![0; block::get_maximum_output_size(CHUNK_BYTES)];
-        Self { id: PackId { run, sequence: 0 }, pack_bytes, bytes: Vec::new(), compressed }
+        Self { history, id: PackId { run, sequence: 0 }, key, pack_bytes, bytes: Vec::new(), compressed }
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -112,9 +121,14 @@ impl PackWriter {
             self.bytes.extend_from_slice(PACK_MAGIC);
             self.bytes.resize(HEADER_BYTES, 0);
         }
-        let (offset, length) = (narrow(self.bytes.len()), narrow(item.len()));
+        let (offset, key) = (narrow(self.bytes.len()), self.key.as_ref().map(StoreKey::id));
+        let length = narrow(item.len()) + key.map_or(0, |_| TAG_BYTES);
+        let pointer = Pointer { pack: self.id, offset, length, total: length.into(), sha256, key };
         self.bytes.extend_from_slice(item);
-        Pointer { pack: self.id, offset, length, total: length.into(), sha256 }
+        if let Some(key) = &self.key {
+            cipher::seal_item(key, self.history, &pointer, &mut self.bytes);
+        }
+        pointer
     }
 }
 
@@ -139,27 +153,37 @@ pub(crate) fn item_bytes(header: &[u8]) -> Option<u64> {
     word(header.strip_prefix(PACK_MAGIC)?, 0).map(u64::from)
 }
 
-/// Header and table of a compact copy of these items, which ascend.
-pub(crate) fn emit_table(items: &[Pointer]) -> Vec<u8> {
-    let mut bytes = [COPY_MAGIC, &narrow(items.len()).to_le_bytes()].concat();
-    for item in items {
-        bytes.extend_from_slice(&item.offset.to_le_bytes());
-        bytes.extend_from_slice(&item.length.to_le_bytes());
-    }
-    bytes
+/// Header and table of a compact copy of these items, which ascend. `name` is that of the original pack.
+pub(crate) fn emit_table(items: &[Pointer], key: Option<&StoreKey>, name: &str) -> Vec<u8> {
+    let rows = Vec::from_iter(items.iter().flat_map(|it| [it.offset, it.length]).flat_map(u32::to_le_bytes));
+    let (magic, table) = match key {
+        Some(key) => (ENCRYPTED_COPY_MAGIC, cipher::seal_record(key, name, &rows)),
+        None => (COPY_MAGIC, rows),
+    };
+    [magic, &narrow(items.len()).to_le_bytes(), &table].concat()
 }
 
 /// End of the table in the compact copy with this header.
 pub(crate) fn table_end(header: &[u8]) -> Option<usize> {
-    let rows = word(header.strip_prefix(COPY_MAGIC)?, 0)? as usize;
-    Some(HEADER_BYTES + rows * ROW_BYTES).filter(|end| *end <= PACK_BYTES)
+    let (rest, excess) = match header.strip_prefix(ENCRYPTED_COPY_MAGIC) {
+        Some(rest) => (rest, RECORD_EXCESS_BYTES),
+        None => (header.strip_prefix(COPY_MAGIC)?, 0),
+    };
+    Some(HEADER_BYTES + word(rest, 0)? as usize * ROW_BYTES + excess).filter(|end| *end <= PACK_BYTES)
 }
 
-/// Offsets of items in the compact copy that begins with `bytes`.
-pub(crate) fn relocate(bytes: &[u8], items: &[Pointer]) -> Option<Vec<u64>> {
+/// Offsets of items in the compact copy that begins with `bytes`. `name` is that of the original pack.
+pub(crate) fn relocate(
+    bytes: &[u8],
+    items: &[Pointer],
+    key: Option<&StoreKey>,
+    name: &str,
+) -> Option<Vec<u64>> {
     let end = table_end(bytes)?;
+    let table = bytes.get(HEADER_BYTES..end)?;
+    let table = key.map_or_else(|| Some(table.to_vec()), |key| cipher::open_record(key, name, table))?;
     let (mut rows, mut at) = (Vec::new(), end as u64);
-    for row in bytes.get(HEADER_BYTES..end)?.chunks(ROW_BYTES) {
+    for row in table.chunks(ROW_BYTES) {
         rows.push((word(row, 0)?, at));
         at += u64::from(word(row, 4)?);
     }

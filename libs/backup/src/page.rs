@@ -5,6 +5,7 @@
 //! pointer   0 run   4 sequence   8 offset   12 length   16 total   24 SHA-256   56 end
 //! ```
 
+use basalt_calls::StoreKeyId;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +37,9 @@ pub(crate) struct Pointer {
     pub(crate) total: u64,
     #[serde(with = "hex")]
     pub(crate) sha256: [u8; 32],
+    /// Key of the item. A page does not store it, because a tree has only one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) key: Option<StoreKeyId>,
 }
 
 /// Page: an empty slot stands for zeroes.
@@ -63,7 +67,8 @@ pub(crate) fn emit(page: &Page) -> Vec<u8> {
     bytes
 }
 
-pub(crate) fn parse(bytes: &[u8]) -> Option<Page> {
+/// Returns the page that `pointer` names, if `bytes` are that page.
+pub(crate) fn parse(bytes: &[u8], pointer: &Pointer) -> Option<Page> {
     let (mask, mut rest) = bytes.split_first_chunk()?;
     let mut page = Page::default();
     for (index, slot) in page.iter_mut().enumerate() {
@@ -75,10 +80,11 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<Page> {
                 length: word(bytes, 12)?,
                 total: u64::from_le_bytes(*bytes[16..].first_chunk()?),
                 sha256: *bytes.last_chunk()?,
+                key: pointer.key,
             });
         }
     }
-    rest.is_empty().then_some(page)
+    (rest.is_empty() && hash(bytes) == pointer.sha256).then_some(page)
 }
 
 pub(crate) fn word(bytes: &[u8], at: usize) -> Option<u32> {

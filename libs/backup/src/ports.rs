@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use basalt_calls::Failure;
+use basalt_calls::{Failure, Keyring};
 use basalt_ids::VolumeId;
 use futures::future::LocalBoxFuture;
 
@@ -16,6 +16,9 @@ pub type Reply<'a, T> = LocalBoxFuture<'a, Result<T, Failure>>;
 /// Keys are relative to the target's prefix. An object appears whole or not at all, and is durable once its
 /// write is answered. Retries and bandwidth limits belong to the implementation; any request may be repeated.
 pub trait Store {
+    /// Returns the keys of its backups. The store itself encrypts nothing.
+    fn keyring(&self) -> Keyring;
+
     /// Reads an object or a range of it. Gives `None` if it is absent, and fewer bytes or none if it is too
     /// short.
     fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>>;

@@ -1,17 +1,19 @@
 //! Reads of chunks and pages: in parallel, with one request for neighbours, and from whichever form a pack
 //! has.
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-use basalt_calls::{Failure, FailureKind};
+use basalt_calls::{Failure, FailureKind, Keyring, StoreKey};
 use basalt_clock::mark;
 use futures::channel::oneshot;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use crate::Result;
+use crate::cipher::{self, TAG_BYTES};
 use crate::failure::{conflict, damaged, is_damage, missing};
 use crate::history::{History, TRIES_MAX};
 use crate::pack::{self, Form, PackId};
@@ -29,6 +31,7 @@ const COPIES_MAX: usize = 100_000;
 
 pub(crate) struct Reader<'a> {
     history: History<'a>,
+    keys: Keyring,
     copies: RefCell<BTreeMap<PackId, Form>>,
 }
 
@@ -48,15 +51,15 @@ impl Item {
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(history: History<'a>) -> Self {
-        Self { history, copies: RefCell::default() }
+        Self { history, keys: history.store.keyring(), copies: RefCell::default() }
     }
 
     pub(crate) async fn pages(&self, pointers: &[Pointer]) -> Result<Vec<Page>> {
         let mut pages = Vec::with_capacity(pointers.len());
         let mut decode = |bytes: &[u8], pointer: &Pointer| {
-            let Some(page) = page::parse(bytes) else { return false };
-            pages.push(page);
-            hash(bytes) == pointer.sha256
+            let page = self.open(bytes, pointer).and_then(|bytes| page::parse(&bytes, pointer));
+            pages.extend(page);
+            page.is_some()
         };
         self.read(pointers, &mut decode).await?;
         Ok(pages)
@@ -65,9 +68,9 @@ impl<'a> Reader<'a> {
     /// Reads the content of chunks into one buffer.
     pub(crate) async fn chunks(&self, pointers: &[Pointer]) -> Result<Vec<u8>> {
         let mut out = Vec::new();
-        let mut decode = |bytes: &[u8], _: &Pointer| {
+        let mut decode = |bytes: &[u8], pointer: &Pointer| {
             out.reserve_exact(pointers.len() * CHUNK_BYTES - out.len());
-            pack::expand_chunk(bytes, &mut out)
+            self.open(bytes, pointer).is_some_and(|bytes| pack::expand_chunk(&bytes, &mut out))
         };
         let forms = self.read(pointers, &mut decode).await?;
         // Without SHA instructions, one thread hashes less than the network brings.
@@ -95,8 +98,10 @@ impl<'a> Reader<'a> {
             } else {
                 Err(self.damage(&pointers[0], Form::Original))
             };
-            let check =
-                |(item, at): (&Item, _)| decode(item.bytes(), at).ok_or_else(|| self.damage(at, item.form));
+            let check = |(item, at): (&Item, _)| {
+                let content = self.open(item.bytes(), at).and_then(|bytes| decode(&bytes, at));
+                content.ok_or_else(|| self.damage(at, item.form))
+            };
             match items {
                 Err(failure) if is_damage(&failure) => {
                     Ok(pointers.iter().map(|_| Err(failure.clone())).collect())
@@ -109,12 +114,16 @@ impl<'a> Reader<'a> {
 
     /// Makes a compact copy of the items of one pack, which ascend.
     pub(crate) async fn compact(&self, pointers: &[Pointer]) -> Result<Vec<u8>> {
-        let (mut copy, mut chunk) = (pack::emit_table(pointers), Vec::new());
+        let Some(first) = pointers.first() else { return Err(conflict()) };
+        let name = self.history.pack_key(first.pack, Form::Original);
+        let (mut copy, mut chunk) = (pack::emit_table(pointers, self.key(first), &name), Vec::new());
         let mut decode = |bytes: &[u8], pointer: &Pointer| {
             copy.extend_from_slice(bytes);
             chunk.clear();
-            hash(bytes) == pointer.sha256
-                || (pack::expand_chunk(bytes, &mut chunk) && pack::is_intact(&chunk, pointer))
+            self.open(bytes, pointer).is_some_and(|bytes| {
+                hash(&bytes) == pointer.sha256
+                    || (pack::expand_chunk(&bytes, &mut chunk) && pack::is_intact(&chunk, pointer))
+            })
         };
         self.read(pointers, &mut decode).await?;
         Ok(copy)
@@ -177,7 +186,9 @@ impl<'a> Reader<'a> {
         } else {
             mark!("backup-compact-copy-read");
             let Some(table) = self.table(&key).await? else { return Ok(None) };
-            pack::relocate(&table, pointers).ok_or_else(|| damaged(&key, "its table lacks an item"))?
+            let name = self.history.pack_key(pointers[0].pack, Form::Original);
+            let offsets = pack::relocate(&table, pointers, self.key(&pointers[0]), &name);
+            offsets.ok_or_else(|| damaged(&key, "its table lacks an item"))?
         };
         let ranges: Vec<_> =
             offsets.iter().zip(pointers).map(|(at, it)| *at..at + u64::from(it.length)).collect();
@@ -212,6 +223,14 @@ impl<'a> Reader<'a> {
         }
     }
 
+    fn key(&self, pointer: &Pointer) -> Option<&StoreKey> {
+        self.keys.find(pointer.key?)
+    }
+
+    fn open<'b>(&self, stored: &'b [u8], pointer: &Pointer) -> Option<Cow<'b, [u8]>> {
+        cipher::open_item(&self.keys, self.history.id, pointer, stored)
+    }
+
     fn damage(&self, pointer: &Pointer, form: Form) -> Failure {
         let problem = format!("wrong checksum of the item at {}", pointer.offset);
         damaged(&self.history.pack_key(pointer.pack, form), &problem)
@@ -219,5 +238,5 @@ impl<'a> Reader<'a> {
 }
 
 fn has_valid_length(pointer: &Pointer) -> bool {
-    (1..=CHUNK).contains(&u64::from(pointer.length))
+    (1..=CHUNK + pointer.key.map_or(0, |_| u64::from(TAG_BYTES))).contains(&u64::from(pointer.length))
 }

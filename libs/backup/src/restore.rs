@@ -27,12 +27,13 @@ type Fetched = (Vec<Change>, Vec<u8>, u64);
 /// Makes `sink` equal to a backup, from the byte `from` on. The caller flushes it afterwards.
 ///
 /// The sink began as zeroes, or as the backup `base` with zeroes after its end. Earlier tries of the same
-/// restore may have written to it. If the base is deleted or damaged, or the sink is mixed, the sink is read
-/// and compared. The base's holes and the sink's damage are always fetched. The holes of the backup are
+/// restore may have written to it. If the base is deleted, damaged or locked, or the sink is mixed, the sink
+/// is read and compared. The base's holes and the sink's damage are always fetched. The holes of the backup are
 /// poisoned at the end.
 ///
 /// # Errors
-/// `NotFound`, also if the backup is deleted meanwhile, `Damaged`, or the failure of the store or the sink.
+/// `NotFound`, also if the backup is deleted meanwhile, `Damaged`, `KeyNeeded`, or the failure of the store or
+/// the sink.
 pub async fn restore(
     store: &dyn Store,
     sink: &dyn Sink,
@@ -48,7 +49,12 @@ pub async fn restore(
         _ if sink.is_mixed() => Old::Unknown,
         None => Old::Known(None),
         Some(base) => match base_history.find(base.backup).await {
-            Err(failure) if matches!(failure.kind, FailureKind::NotFound | FailureKind::Damaged) => {
+            Err(failure)
+                if matches!(
+                    failure.kind,
+                    FailureKind::NotFound | FailureKind::Damaged | FailureKind::KeyNeeded
+                ) =>
+            {
                 Old::lost()
             }
             Err(failure) => return Err(failure),

@@ -10,7 +10,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::Result;
 use crate::pack;
-use crate::page::{self, Page, Pointer, ROOT_LEVEL, hash, span};
+use crate::page::{self, Page, Pointer, ROOT_LEVEL, span};
 use crate::reader::Reader;
 use crate::suspects::{Ranges, Suspects};
 
@@ -77,7 +77,7 @@ impl<'a> Scan<'a> {
         let reader = self.reader;
         let reads = stream::iter(items.chunks(ITEMS_PER_READ)).map(|items| async move {
             let pointers = Vec::from_iter(items.iter().map(|item| item.pointer));
-            reader.each(&pointers, if items[0].level == 0 { check_chunk } else { check_page }).await
+            reader.each(&pointers, if items[0].level == 0 { check_chunk } else { page::parse }).await
         });
         let results: Vec<_> = reads.buffered(READS_IN_FLIGHT).try_concat().await?;
         let (mut damage, mut below) = (Vec::new(), BTreeSet::new());
@@ -117,10 +117,6 @@ impl<'a> Scan<'a> {
         let is_wanted = |it: &Item| chunks.overlaps(it.chunks()) && (it.level > 0 || runs.overlaps(it.run()));
         self.stack.extend(items.into_iter().rev().filter(is_wanted));
     }
-}
-
-fn check_page(bytes: &[u8], pointer: &Pointer) -> Option<Page> {
-    page::parse(bytes).filter(|_| hash(bytes) == pointer.sha256)
 }
 
 /// Gives an empty page for an intact chunk, because nothing lies below it.

@@ -1,6 +1,7 @@
 //! Tests of costs, edge cases and the stored format. The simulator's scenario `backup` has the races.
 
 mod damage;
+mod encryption;
 
 use std::cell::{Cell, RefCell};
 use std::fs;
@@ -9,7 +10,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use basalt_calls::{BackupId, BackupInfo, BackupKey, BackupOrder, Description, Failure, FailureKind};
+use basalt_calls::{
+    BackupId, BackupInfo, BackupKey, BackupOrder, Description, Failure, FailureKind, Keyring,
+};
 use basalt_clock::{Random, SeededRandom};
 use basalt_ids::{DataKey, VolumeId};
 use futures::executor::block_on;
@@ -35,10 +38,16 @@ struct Rig {
     unreadable: Cell<Option<(&'static str, u32)>>,
     /// True if commits fail with an I/O error.
     fails_commits: Cell<bool>,
+    /// True if runs fail just before their end.
+    fails_manifests: Cell<bool>,
     warnings: RefCell<Vec<String>>,
 }
 
 impl Store for Rig {
+    fn keyring(&self) -> Keyring {
+        self.inner.keyring()
+    }
+
     fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>> {
         if let Some((part, left @ 1..)) = self.unreadable.get()
             && part.split('|').any(|it| key.contains(it))
@@ -53,6 +62,9 @@ impl Store for Rig {
     fn put<'a>(&'a self, key: &'a str, bytes: Vec<u8>) -> Reply<'a, ()> {
         if self.lacks(bytes.len()) || self.quota.get().is_some_and(|quota| self.sent_bytes.get() > quota) {
             return Box::pin(async { Err(Failure::new(FailureKind::NoSpace, "full")) });
+        }
+        if self.fails_manifests.get() && key.contains("/manifests/") {
+            return Box::pin(async { Err(Failure::new(FailureKind::Unavailable, "I/O error")) });
         }
         self.count(bytes.len()).put(key, bytes)
     }
@@ -413,7 +425,7 @@ fn a_probe_refuses_a_store_that_overwrites() {
 fn a_newer_format_is_not_touched() {
     let rig = Rig::default();
     rig.backup(&mut MemoryImage::new(CHUNK), 1);
-    let checked = "basalt-backup 2\n{}\n";
+    let checked = "basalt-backup 4\n{}\n";
     let head = format!("{} {checked}", hex::encode(hash(checked.as_bytes())));
     block_on(rig.put(&rig.keys("/head/").pop().unwrap(), head.into_bytes())).unwrap();
     assert_eq!(block_on(delete(&rig, id(1))).unwrap_err().kind, FailureKind::Unsupported);

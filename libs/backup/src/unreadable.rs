@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use basalt_calls::Failure;
+use basalt_calls::{Failure, Keyring};
 use basalt_ids::VolumeId;
 
 use crate::failure::{is_damage, unreadable};
@@ -73,6 +73,10 @@ impl<'a> Triage<'a> {
 }
 
 impl Store for Triage<'_> {
+    fn keyring(&self) -> Keyring {
+        self.inner.store.keyring()
+    }
+
     fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>> {
         Box::pin(self.read(key, range))
     }

@@ -10,14 +10,14 @@
 mod start;
 mod transfer;
 
-use basalt_calls::{BackupInfo, BackupOrder, Failure, FailureKind};
+use basalt_calls::{BackupInfo, Failure, FailureKind};
 use basalt_clock::{mark, planted};
 use uuid::Uuid;
 
 use self::start::Start;
 use self::transfer::{Stop, Transfer};
 use crate::failure::{conflict, is_damage};
-use crate::history::{Checkpoint, Entry, Head, History, Manifest, TRIES_MAX};
+use crate::history::{Checkpoint, Head, History, Manifest, TRIES_MAX};
 use crate::holes::Holes;
 use crate::pack::PACK_BYTES;
 use crate::page::{CHUNK, SIZE_MAX};
@@ -126,12 +126,12 @@ async fn begin(
             (None, _) => Start::new(history, &head, info, nonce).await?,
             (Some(_), Some(_)) => {
                 mark!("backup-damaged-parent-left");
-                Start::empty(&head, info, nonce)
+                Start::empty(history, &head, info, nonce)
             }
             (Some(_), None) => return Err(conflict()),
         };
         head.pending.retain(|other| other.id != id);
-        head.pending.push(start.run);
+        head.pending.push(start.run.clone());
         head.pending.drain(..head.pending.len().saturating_sub(PENDING_MAX));
         if history.propose(&head).await? && planted!("backup-create-believed") {
             return Ok(Some(start));
@@ -152,54 +152,29 @@ fn admit(head: &Head, info: &BackupInfo) -> Result<()> {
     Err(Failure::new(FailureKind::Invalid, message))
 }
 
-/// Returns the time under which a backup is published. Every release sorts by it, so it is moved between the
-/// times of the backup's neighbours in the logical order.
-async fn date(history: History<'_>, info: &BackupInfo) -> Result<u64> {
-    let own = BackupOrder::of(&info.description.annotations);
-    let entries = if own.is_some() { history.head().await?.backups } else { Vec::new() };
-    // Binary search that begins at the end, where nearly every backup belongs.
-    let (mut low, mut high) = (0, entries.len());
-    while low < high {
-        let middle = if high == entries.len() { high - 1 } else { low.midpoint(high) };
-        let other = match history.manifest(entries[middle]).await {
-            Err(failure) if is_damage(&failure) => None,
-            manifest => BackupOrder::of(&manifest?.info.description.annotations),
-        };
-        if BackupOrder::is_later(own, other).unwrap_or(info.taken_at_ms >= entries[middle].taken_at_ms) {
-            low = middle + 1;
-        } else {
-            high = middle;
-        }
-    }
-    let ahead = entries[..low].last().filter(|earlier| earlier.taken_at_ms > info.taken_at_ms);
-    // Users see whole seconds.
-    let time = ahead.map_or(info.taken_at_ms, |earlier| earlier.taken_at_ms.saturating_add(1000));
-    Ok(entries.get(low).map_or(time, |later| time.min(later.taken_at_ms.saturating_sub(1))))
-}
-
 async fn publish(
     history: History<'_>,
     start: &Start,
     info: BackupInfo,
     (end, holes): (Checkpoint, Holes),
 ) -> Result<BackupInfo> {
-    let (run, taken_at_ms) = (start.run, date(history, &info).await?);
-    let entry = Entry { id: run.id, run: run.number, taken_at_ms };
+    let (run, taken_at_ms) = (&start.run, history.date(&info).await?);
     let info = BackupInfo {
         taken_at_ms,
         stored_bytes: end.root.map_or(0, |root| root.total),
         sent_bytes: end.sent_bytes,
+        key_id: run.key(),
         ..info.with_lost_blocks(holes.blocks())
     };
-    let manifest = Manifest { info, root: end.root, holes };
-    history.store.put(&history.key("manifests", run.number), document::emit(&manifest)).await?;
+    let manifest = Manifest { info: info.clone(), root: end.root, holes };
+    document::put(history.store, &history.key("manifests", run.number), manifest, start.key.as_ref()).await?;
     for _ in 0..TRIES_MAX {
         let mut head = history.committed_head().await?;
         if let Some(entry) = head.entry(run.id) {
             history.prune("checkpoints", &|run| !head.is_open(run)).await?;
             history.prune_heads(&head).await?;
             if entry.run == run.number {
-                return Ok(manifest.info);
+                return Ok(info);
             }
             return Ok(history.unless_deleted(run.id, history.manifest(entry).await).await?.info);
         }
@@ -213,7 +188,7 @@ async fn publish(
             // The next run resumes from this one, and checks the suspects.
             break;
         }
-        head.publish(entry);
+        history.publish(&mut head, run.entry(), Some(taken_at_ms)).await?;
         history.propose(&head).await?;
     }
     Err(conflict())

@@ -10,7 +10,7 @@ use basalt_ids::VolumeId;
 use futures::future::join_all;
 use uuid::Uuid;
 
-use crate::failure::{conflict, is_damage};
+use crate::failure::{conflict, is_damage, is_locked};
 use crate::history::{History, REQUESTS_MAX, TRIES_MAX};
 use crate::page::{CHUNK, Pointer};
 use crate::reader::Reader;
@@ -31,7 +31,10 @@ pub async fn verify_history(store: &dyn Store, id: VolumeId, progress: Progress<
     trees.refresh().await?;
     let read_whole = BTreeSet::from_iter(trees.backups.keys().copied());
     let suspects = Box::pin(search(&reader, &mut trees, progress)).await?;
-    let warning = match commit(history, &suspects).await {
+    let has_locked = trees.backups.values().any(|root| root.as_ref().is_err_and(is_locked));
+    // Earlier findings may lie in a backup that was not read.
+    let committed = if has_locked && suspects.is_empty() { Ok(()) } else { commit(history, &suspects).await };
+    let warning = match committed {
         // A store that takes no write still gets its verdict.
         Err(it) if is_refusal(&it) || !(suspects.is_empty() || it.is_of_incomplete_target()) => {
             format!(". New backups may inherit the damage, because it could not be recorded: {it}")
@@ -39,17 +42,20 @@ pub async fn verify_history(store: &dyn Store, id: VolumeId, progress: Progress<
         committed => committed.map(|()| String::new())?,
     };
     trees.refresh().await?;
-    let mut states = BTreeMap::new();
+    let (mut states, mut verdict) = (BTreeMap::new(), Verdict::default());
     for (backup, root) in trees.backups {
         let damage = match root {
             Ok(root) => Scan::new(&reader, root, &suspects).first_damage().await?,
+            Err(failure) if is_locked(&failure) => {
+                verdict.add_locked(backup);
+                continue;
+            }
             Err(failure) => Some(failure),
         };
         if damage.is_some() || read_whole.contains(&backup) {
             states.insert(backup, damage.map_or(Ok(()), |failure| Err(format!("{failure}{warning}"))));
         }
     }
-    let mut verdict = Verdict::default();
     // A deletion that has overtaken a read looks like damage.
     for entry in history.head().await?.backups {
         if let Some(state) = states.remove(&entry.id) {
@@ -66,7 +72,7 @@ fn is_refusal(failure: &Failure) -> bool {
 /// Cache of the published backups.
 struct Trees<'a> {
     history: History<'a>,
-    /// The root of each, or the damage of its manifest.
+    /// The root of each, or the reason why its manifest cannot be read.
     backups: BTreeMap<Uuid, Result<Option<Pointer>>>,
     /// Size of the largest in bytes.
     size: u64,
@@ -84,14 +90,14 @@ impl Trees<'_> {
             for (entry, manifest) in entries.iter().zip(manifests) {
                 match &manifest {
                     Ok(manifest) => self.size = self.size.max(manifest.info.size),
-                    Err(failure) if is_damage(failure) => {}
+                    Err(failure) if is_damage(failure) || is_locked(failure) => {}
                     Err(failure) => return Err(failure.clone()),
                 }
                 self.backups.insert(entry.id, manifest.map(|manifest| manifest.root));
             }
         }
-        let starts = head.pending.iter().map(|run| &run.start.root);
-        Ok(self.backups.values().flatten().chain(starts).flatten().copied().collect())
+        let starts = head.pending.iter().map(|run| run.origin(history).ok()?.start.root);
+        Ok(self.backups.values().flatten().copied().chain(starts).flatten().collect())
     }
 }
 

@@ -1,4 +1,5 @@
-//! The user's backup key, which wraps the data keys in backups by AES Key Wrap (RFC 3394).
+//! The user's backup key. It gives the store key, and wraps the data keys in backups by AES Key Wrap
+//! (RFC 3394).
 
 use std::fmt;
 
@@ -8,9 +9,11 @@ use base64::prelude::{BASE64_STANDARD_NO_PAD, BASE64_URL_SAFE_NO_PAD, Engine as 
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use crate::StoreKey;
+
 const KEY_BYTES: usize = 32;
 
-/// Wrapping key that the user keeps outside the cluster. `Debug` shows nothing of it.
+/// Key that the user keeps outside the cluster. `Debug` shows nothing of it.
 #[derive(Clone)]
 pub struct BackupKey(Zeroizing<[u8; KEY_BYTES]>);
 
@@ -65,6 +68,12 @@ impl BackupKey {
             [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => BackupKeyError::ByteOrderMark,
             _ => BackupKeyError::Malformed(input.len()),
         })
+    }
+
+    /// Derives the key that encrypts the objects of backups.
+    #[must_use]
+    pub fn store_key(&self) -> StoreKey {
+        StoreKey::of(&self.0)
     }
 
     /// Wraps a data key. The result is the same each time.

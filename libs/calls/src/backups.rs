@@ -8,7 +8,7 @@ use basalt_ids::VolumeId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{BackupWrap, Failure};
+use crate::{BackupWrap, Failure, StoreKeyId};
 
 /// Annotation of a [`Description`] with the number of lost blocks. A released type gains no field.
 const LOST_BLOCKS: &str = "basalt.storage/lost-blocks";
@@ -54,6 +54,9 @@ pub struct BackupInfo {
     pub description: Description,
     /// The data key, if the volume is encrypted.
     pub key: Option<BackupWrap>,
+    /// The key that the whole backup is encrypted with, if it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_id: Option<StoreKeyId>,
 }
 
 /// Origin of a backup, for people and for restores. Stored as JSON, so every field has a default.
@@ -86,6 +89,10 @@ pub struct BackupPage {
     /// The reason for each history or backup that is left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged: Vec<Failure>,
+    /// Number of backups that are left out for lack of their key. The newest of a history is in `damaged`
+    /// instead, so that no older one passes for it.
+    #[serde(default)]
+    pub locked: usize,
     /// Token of the next page, if there is one.
     pub next: Option<String>,
 }

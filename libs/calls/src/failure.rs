@@ -32,6 +32,8 @@ pub enum FailureKind {
     Unsupported,
     /// The pool or the folder is full.
     NoSpace,
+    /// The backup is encrypted with a key that the job was not given.
+    KeyNeeded,
     /// The store, the pool or the snapshot cannot be used now. A repetition may succeed.
     #[serde(other)]
     Unavailable,

@@ -1,6 +1,6 @@
 //! Result of the verification of a history.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -17,6 +17,9 @@ pub struct Verdict {
     /// Index of the cause, for a damaged backup.
     backups: BTreeMap<Uuid, Option<usize>>,
     causes: Vec<String>,
+    /// Backups that were not read for lack of their key.
+    #[serde(default)]
+    locked: BTreeSet<Uuid>,
 }
 
 impl Verdict {
@@ -30,6 +33,17 @@ impl Verdict {
             })
         });
         self.backups.insert(backup, cause);
+    }
+
+    /// Adds a backup whose key is missing.
+    pub fn add_locked(&mut self, backup: Uuid) {
+        self.locked.insert(backup);
+    }
+
+    /// Returns true if a backup was not judged because its key is missing.
+    #[must_use]
+    pub fn is_locked(&self, backup: Uuid) -> bool {
+        self.locked.contains(&backup)
     }
 
     /// Returns the state of a backup, if it was judged.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use basalt_backup::memory::MemoryImage;
 use basalt_backup::{CHUNK_BYTES, DEAD_BYTES_IGNORED};
+use basalt_calls::{BackupKey, Keyring};
 use basalt_clock::{Random, SeededRandom};
 use futures::executor::LocalPool;
 use futures::future::{FutureExt, LocalBoxFuture, abortable};
@@ -24,6 +25,8 @@ const CHUNK: u64 = CHUNK_BYTES as u64;
 const PLACES: [u64; 12] = [0, 1, 2, 3, 15, 16, 17, 255, 256, 4095, 4096, 1 << 24];
 const ROUNDS: usize = 4;
 const BACKUPS_PER_ROUND: usize = 9;
+/// Backups after which the key changes, under the jobs that run then.
+const BACKUPS_PER_KEY: u64 = 16;
 
 struct Run {
     world: Rc<World>,
@@ -31,6 +34,8 @@ struct Run {
     random: SeededRandom,
     volume: MemoryImage,
     backups: Vec<Rc<Backup>>,
+    /// True if the target gets keys after its first backups.
+    has_keys: bool,
 }
 
 /// Returns true if the mark or planted bug of this name belongs to this scenario.
@@ -42,7 +47,9 @@ pub fn owns(name: &str) -> bool {
 pub fn run(seed: Seed) -> Tally {
     let mut random = SeededRandom::new(seed.0 ^ 0xba_cc0b);
     let (world, volume) = (Rc::new(World::new(random.fork())), MemoryImage::new(16 * CHUNK + 4096));
-    let mut run = Run { world, pool: LocalPool::new(), random, volume, backups: Vec::new() };
+    let mut run =
+        Run { world, pool: LocalPool::new(), random, volume, backups: Vec::new(), has_keys: seed.0 % 2 == 1 };
+    run.world.memory.keyring.replace(Keyring::opening([0, 1].map(key)));
     run.revive_pruned_head();
     for _ in 0..ROUNDS {
         run.with_faults(|run| (0..BACKUPS_PER_ROUND).for_each(|_| run.race()));
@@ -56,6 +63,10 @@ pub fn run(seed: Seed) -> Tally {
     }
     run.delete_all();
     Tally { simulated: Duration::from_millis(run.world.now_ms.get()), ..run.world.tally.take() }
+}
+
+fn key(number: u8) -> BackupKey {
+    BackupKey::parse(&[number; 32]).expect("the key has 32 bytes")
 }
 
 impl Run {
@@ -107,6 +118,10 @@ impl Run {
 
     fn new_backup(&mut self) -> Rc<Backup> {
         let number = self.backups.len() as u64;
+        if self.has_keys && number % BACKUPS_PER_KEY == BACKUPS_PER_KEY / 2 {
+            let current = key(u8::from(number / BACKUPS_PER_KEY % 2 == 1));
+            self.world.memory.keyring.replace(Keyring::opening([0, 1].map(key)).encrypting(&current));
+        }
         let images = [(); 2].map(|()| self.snapshot());
         let bases = self.backups.iter().rev().take(6).flat_map(|backup| backup.snapshots()).collect();
         // Times overlap, so that the parent is not always the backup before.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::objects::fresh_name;
 use super::printable;
-use crate::output::print_warning;
+use crate::output::{counted, print_warning};
 use crate::settings::Settings;
 use crate::wait::{Poll, until};
 
@@ -43,6 +43,8 @@ pub(super) struct Listing {
     pub(super) backups: Vec<BackupInfo>,
     /// A message for each history or backup that cannot be read.
     pub(super) damaged: Vec<String>,
+    /// Number of backups whose key is missing, besides those in `damaged`. None is its volume's newest.
+    pub(super) locked: usize,
 }
 
 impl Listing {
@@ -50,6 +52,7 @@ impl Listing {
     fn add(&mut self, page: BackupPage) -> Option<String> {
         self.backups.extend(page.backups);
         self.damaged.extend(page.damaged.into_iter().map(|failure| failure.message));
+        self.locked += page.locked;
         page.next
     }
 
@@ -91,6 +94,12 @@ impl Catalogue<'_> {
             Self::Direct(store) => read(*store, history).await?,
             Self::Relayed(relay) => relay.list(history).await?,
         };
+        if all.locked > 0 {
+            let count = counted(all.locked, "older backup");
+            print_warning(&format!(
+                "the key of {count} is missing: add it to the target's Secret, or give --key-file"
+            ));
+        }
         all.inherit_claims();
         all.backups.retain(|backup| match (id, history, name) {
             (Some(id), ..) => backup.id == id,
@@ -130,6 +139,7 @@ pub(super) fn document(backup: &BackupInfo) -> Value {
         "storedBytes": backup.stored_bytes,
         "sentBytes": backup.sent_bytes,
         "encrypted": backup.key.is_some(),
+        "keyId": backup.key_id,
         "lostBlocks": backup.lost_blocks(),
     })
 }
@@ -256,6 +266,7 @@ pub(super) mod tests {
             sent_bytes: 0,
             description: Description { name, volume, claim, ..Description::default() },
             key: None,
+            key_id: None,
         }
     }
 
@@ -272,7 +283,7 @@ pub(super) mod tests {
     fn a_claim_also_names_the_backups_after_its_deletion() {
         let mut all = Listing {
             backups: vec![backup(1, 9), backup(2, 8), backup(2, 7), backup(2, 5)],
-            damaged: vec![],
+            ..Listing::default()
         };
         all.backups[..3].iter_mut().for_each(|backup| backup.description.claim = None);
         all.inherit_claims();
@@ -292,7 +303,7 @@ pub(super) mod tests {
         };
         let find = |all: &[&BackupInfo], name: &str| {
             let backups = all.iter().copied().cloned().collect();
-            newest(Listing { backups, damaged: vec![] }, name).ok().map(|it| it.id)
+            newest(Listing { backups, ..Listing::default() }, name).ok().map(|it| it.id)
         };
         let first = backup(1, 9);
         let second = restored(2, &first);
@@ -308,7 +319,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_name_stands_for_the_newest_backup_only_if_that_is_certain() {
-        let find = |backups, damaged| newest(Listing { backups, damaged }, "shop/db");
+        let find = |backups, damaged| newest(Listing { backups, damaged, locked: 0 }, "shop/db");
         assert_eq!(find(vec![backup(1, 7), backup(1, 5)], vec![]).unwrap().taken_at_ms, 7);
         for (backups, damaged, words) in [
             (vec![], vec![], "no backup fits"),

@@ -113,7 +113,7 @@ impl Objects {
             "the promotion waits, because {}",
             super::printable(text(&status["restore"]["message"]))
         );
-        // Any other promotion falls back on the data that the standby has.
+        // A promotion that cannot go on asks for consent, or has it.
         let can_fall_back = status["restore"]["takenAt"].is_string();
         let is_final = is_current && !can_fall_back && FINAL.contains(&text(&ready(status)["reason"]));
         if is_done(status) {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
 use basalt_backup_store::Target;
-use basalt_calls::{BackupInfo, BackupKey};
+use basalt_calls::{BackupInfo, BackupKeyError};
 use basalt_crypt::Encryption;
 use basalt_model::DataKey;
 use serde_json::json;
@@ -19,9 +19,6 @@ use crate::output::{Format, bytes, print_json, print_table, table};
 use crate::settings::Settings;
 use crate::wait::Progress;
 
-/// Largest key file. A longer file is no key.
-const KEY_FILE_BYTES_MAX: u64 = 4_096;
-
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArguments {
     /// Show only the backups of this volume, of NAMESPACE/CLAIM, or of NAMESPACE/
@@ -34,9 +31,6 @@ pub(crate) struct ListArguments {
 pub(crate) struct VerifyArguments {
     /// Id or name of the backup; a volume or NAMESPACE/CLAIM stands for its newest
     backup: String,
-    /// File with the backup key, for an encrypted volume
-    #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
     #[command(flatten)]
     store: StoreArguments,
 }
@@ -57,9 +51,9 @@ pub(crate) struct ExportArguments {
 
 /// Prints the backups. Fails afterwards if a history cannot be read.
 pub(super) async fn list(settings: &Settings, asked: ListArguments, format: Format) -> anyhow::Result<()> {
-    let (config, name) = (asked.store.config(settings).await?, asked.name.as_deref());
+    let (config, name) = (asked.store.config(settings, &asked.store.keys()?).await?, asked.name.as_deref());
     let none = format!("{} has no {}backups", config.url, if name.is_some() { "such " } else { "" });
-    let Listing { mut backups, damaged } = match asked.store.is_direct() {
+    let Listing { mut backups, damaged, locked } = match asked.store.is_direct() {
         true => {
             asked.store.check_direct(&config)?;
             Catalogue::Direct(&Target::open(&config)?).list(name).await?
@@ -69,7 +63,9 @@ pub(super) async fn list(settings: &Settings, asked: ListArguments, format: Form
     backups
         .sort_by(|one, other| origin(one).cmp(origin(other)).then(other.taken_at_ms.cmp(&one.taken_at_ms)));
     if format == Format::Json {
-        print_json(&json!({"backups": Vec::from_iter(backups.iter().map(document)), "damaged": damaged}))?;
+        print_json(
+            &json!({"backups": Vec::from_iter(backups.iter().map(document)), "damaged": damaged, "locked": locked}),
+        )?;
     } else {
         let mut shown = table(["claim or volume", "taken", "size", "sent", "encrypted", "name", "id"]);
         for backup in &backups {
@@ -78,12 +74,12 @@ pub(super) async fn list(settings: &Settings, asked: ListArguments, format: Form
                 taken_at(backup),
                 bytes(backup.size),
                 bytes(backup.sent_bytes),
-                backup.key.is_some().to_string(),
+                encryption(backup),
                 printable(&backup.description.name),
                 backup.id.to_string(),
             ]);
         }
-        print_table(&shown, if damaged.is_empty() { &none } else { "" });
+        print_table(&shown, if damaged.is_empty() && locked == 0 { &none } else { "" });
         backups.iter().for_each(warn_of_holes);
     }
     ensure!(damaged.is_empty(), "the list is incomplete: {}", printable(&damaged.join("; ")));
@@ -96,16 +92,18 @@ pub(super) async fn verify(
     asked: VerifyArguments,
     format: Format,
 ) -> anyhow::Result<()> {
-    let (store, backup, key) = asked.open(settings).await?;
+    let (store, backup, _) = asked.open(settings).await?;
     let holes = basalt_backup::verify(&store, backup.id, &progress("verifying")).await?;
-    let note = match (&backup.key, &key) {
-        (None, _) => "",
-        (Some(_), Some(_)) => ", and the key opens it",
-        (Some(_), None) => "; it is encrypted, and --key-file also checks your key",
+    let is_encrypted = backup.key.is_some() || backup.key_id.is_some();
+    let is_key_checked = is_encrypted && asked.store.has_key_file();
+    let note = match (is_encrypted, is_key_checked) {
+        (false, _) => "",
+        (true, true) => ", and the key opens it",
+        (true, false) => "; it is encrypted, and --key-file also checks your key",
     };
     let listed = Vec::from_iter(holes.iter().map(|hole| format!("{} to {}", hole.start, hole.end - 1)));
     let loss = backup.loss().map(|loss| format!("; but {loss}, at the bytes {}", listed.join(", ")));
-    let result = json!({"backup": document(&backup), "keyChecked": key.is_some(), "holes": holes});
+    let result = json!({"backup": document(&backup), "keyChecked": is_key_checked, "holes": holes});
     report(format, &result, &format!("{} is intact{note}{}", title(&backup), loss.unwrap_or_default()))
 }
 
@@ -141,21 +139,24 @@ pub(super) async fn export(
 impl VerifyArguments {
     /// Returns the store, the backup, and its data key if it has one and a key file is given.
     async fn open(&self, settings: &Settings) -> anyhow::Result<(Target, BackupInfo, Option<DataKey>)> {
-        let key = self.key()?;
-        let config = self.store.config(settings).await?;
+        let keys = self.store.keys()?;
+        let config = self.store.config(settings, &keys).await?;
         self.store.check_direct(&config)?;
         let store =
             Target::open(&config).with_context(|| format!("cannot read {} from this machine", config.url))?;
         let backup = Catalogue::Direct(&store).find(&self.backup).await?;
-        let key = key.zip(backup.key.as_ref()).map(|(key, wrapped)| key.unwrap(wrapped)).transpose()?;
+        let unwrap = |wrap| keys.iter().find_map(|key| key.unwrap(wrap).ok()).ok_or(BackupKeyError::WrongKey);
+        let key = backup.key.as_ref().filter(|_| !keys.is_empty()).map(unwrap).transpose()?;
         Ok((store, backup, key))
     }
+}
 
-    fn key(&self) -> anyhow::Result<Option<BackupKey>> {
-        let Some(path) = &self.key_file else { return Ok(None) };
-        let content =
-            basalt_input::read(path, KEY_FILE_BYTES_MAX).context("cannot read the file of --key-file")?;
-        Ok(Some(BackupKey::parse(&content)?))
+/// Says how much of a backup is encrypted.
+fn encryption(backup: &BackupInfo) -> String {
+    match (backup.key_id, &backup.key) {
+        (Some(id), _) => format!("key {id}"),
+        (None, Some(_)) => "data only".to_owned(),
+        (None, None) => "no".to_owned(),
     }
 }
 

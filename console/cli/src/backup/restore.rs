@@ -55,7 +55,7 @@ pub(crate) struct RestoreArguments {
 pub(crate) struct PromoteArguments {
     /// The standby Volume
     volume: String,
-    /// Go on with the standby's data if a newer backup cannot be fetched
+    /// Go on with the standby's data if the store fails, although a newer backup may exist
     #[arg(long)]
     accept_older_data: bool,
     #[command(flatten)]

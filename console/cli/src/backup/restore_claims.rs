@@ -86,7 +86,7 @@ pub(super) async fn run(
     let target = target::find(settings, asked.target.as_deref()).await?;
     check_level(settings).await?;
     let catalogue = Catalogue::relayed(settings, target::config(settings, &target).await?).await?;
-    let Listing { backups, damaged } = catalogue.list(None).await?;
+    let Listing { backups, damaged, .. } = catalogue.list(None).await?;
     damaged.iter().for_each(|damage| eprintln!("kubectl-basalt: {}", printable(damage)));
     ensure!(
         damaged.is_empty() || asked.skip_damaged,
@@ -167,7 +167,7 @@ impl Restorer<'_> {
                 *backup = catalogue.find(&backup.id.history.to_string()).await?;
             }
         }
-        newest(Listing { backups, damaged: Vec::new() }, claim)
+        newest(Listing { backups, ..Listing::default() }, claim)
     }
 }
 

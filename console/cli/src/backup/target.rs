@@ -6,8 +6,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
 use basalt_calls::v2::{Cloud, Identity, IdentitySource, Proxy, StoreConfig};
+use basalt_calls::{BackupKey, Keyring};
 use basalt_crds::backup_target::v2::BackupTarget;
-use basalt_plan::backup::{WEB_IDENTITY_ACCOUNT, audience, store_config, token_request};
+use basalt_plan::backup::{BackupKeys, WEB_IDENTITY_ACCOUNT, audience, store_config, token_request};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use kube::api::{Api, PostParams};
@@ -18,6 +19,8 @@ use crate::settings::Settings;
 
 /// Life of the token of a web identity. A command that reads for longer fails.
 const TOKEN_HOURS: i64 = 12;
+/// Largest key file. A longer file is no key.
+const KEY_FILE_BYTES_MAX: u64 = 4_096;
 
 // Flags of the commands that also work without a cluster.
 #[derive(Debug, Default, clap::Args)]
@@ -43,6 +46,9 @@ pub(super) struct StoreArguments {
     /// Certificate authority of the server, PEM [default: AWS_CA_BUNDLE, else the system's]
     #[arg(long, value_name = "FILE", requires = "url", conflicts_with = "target")]
     ca_file: Option<PathBuf>,
+    /// File with a backup key; can be repeated [default: the keys in the target's Secret]
+    #[arg(long, value_name = "FILE")]
+    key_file: Vec<PathBuf>,
 }
 
 impl StoreArguments {
@@ -51,14 +57,42 @@ impl StoreArguments {
         self.url.is_some() || self.endpoint.is_some() || self.proxy.is_some()
     }
 
-    /// Returns the configuration of the store, which is read-only.
-    pub(super) async fn config(&self, settings: &Settings) -> anyhow::Result<StoreConfig> {
+    pub(super) fn has_key_file(&self) -> bool {
+        !self.key_file.is_empty()
+    }
+
+    /// Reads the files of `--key-file`.
+    pub(super) fn keys(&self) -> anyhow::Result<Vec<BackupKey>> {
+        let read = |path: &PathBuf| {
+            let content =
+                basalt_input::read(path, KEY_FILE_BYTES_MAX).context("cannot read the file of --key-file")?;
+            BackupKey::parse(&content).with_context(|| path.display().to_string())
+        };
+        self.key_file.iter().map(read).collect()
+    }
+
+    /// Returns the configuration of the store, which is read-only. Any `keys` replace those of the target.
+    pub(super) async fn config(
+        &self,
+        settings: &Settings,
+        keys: &[BackupKey],
+    ) -> anyhow::Result<StoreConfig> {
         let mut config = match &self.url {
             Some(url) => {
                 self.described(url, &|name| env::var(name).ok().filter(|value| !value.is_empty()))?
             }
-            None => config(settings, &find(settings, self.target.as_deref()).await?).await?,
+            None => {
+                let mut target = find(settings, self.target.as_deref()).await?;
+                if !keys.is_empty() {
+                    // The Secret may be lost.
+                    target["spec"]["keySecret"].take();
+                }
+                config(settings, &target).await?
+            }
         };
+        if !keys.is_empty() {
+            config.keys = Keyring::opening(keys.iter().cloned());
+        }
         let is_bucket = config.url.cloud().is_some();
         ensure!(is_bucket || self.endpoint.is_none(), "a folder has no endpoint: leave --endpoint out");
         ensure!(is_bucket || self.proxy.is_none(), "a folder has no proxy: leave --proxy out");
@@ -121,16 +155,10 @@ pub(super) async fn find(settings: &Settings, name: Option<&str>) -> anyhow::Res
     }
 }
 
-/// Returns the configuration of a BackupTarget, with the credentials from its Secret.
+/// Returns the configuration of a BackupTarget, with the credentials and keys from its Secrets.
 pub(super) async fn config(settings: &Settings, target: &Value) -> anyhow::Result<StoreConfig> {
     let object: BackupTarget = serde_json::from_value(target.clone())?;
-    let mut entries = BTreeMap::<String, ByteString>::new();
-    if let Some(name) = &object.spec.credentials_secret {
-        let release = settings.release_if_installed().await?;
-        let release = release.with_context(|| format!("give -n with the namespace of the Secret {name}"))?;
-        let secrets = Objects::of::<Secret>(&release.kubernetes).within(&release.namespace);
-        entries = serde_json::from_value(secrets.require(name).await?["data"].take()).unwrap_or_default();
-    }
+    let mut entries = secret(settings, object.spec.credentials_secret.as_deref()).await?;
     if let Some(audience) = audience(&object) {
         let release = settings.release_if_installed().await?.context("give -n with Basalt's namespace")?;
         let accounts =
@@ -140,10 +168,23 @@ pub(super) async fn config(settings: &Settings, target: &Value) -> anyhow::Resul
         let action = format!("get a token of the ServiceAccount {WEB_IDENTITY_ACCOUNT}");
         let token =
             release.kubernetes.ask(&action, request).await?.status.map(|it| it.token).unwrap_or_default();
-        entries.insert(Identity::TOKEN_ENTRY.to_owned(), ByteString(token.into_bytes()));
+        entries.insert(Identity::TOKEN_ENTRY.to_owned(), token.into_bytes());
     }
-    let config = store_config(&object, &|name| entries.get(name).map(|it| it.0.clone()));
-    config.with_context(|| format!("BackupTarget {}", name_of(target)))
+    let config = store_config(&object, &|name| entries.get(name).cloned());
+    let mut config = config.with_context(|| format!("BackupTarget {}", name_of(target)))?;
+    config.keys = BackupKeys::new(&secret(settings, object.spec.key_secret.as_deref()).await?).for_reading();
+    Ok(config)
+}
+
+/// Returns the entries of a Secret in Basalt's namespace; none without a name.
+async fn secret(settings: &Settings, name: Option<&str>) -> anyhow::Result<BTreeMap<String, Vec<u8>>> {
+    let Some(name) = name else { return Ok(BTreeMap::new()) };
+    let release = settings.release_if_installed().await?;
+    let release = release.with_context(|| format!("give -n with the namespace of the Secret {name}"))?;
+    let secrets = Objects::of::<Secret>(&release.kubernetes).within(&release.namespace);
+    let entries: BTreeMap<String, ByteString> =
+        serde_json::from_value(secrets.require(name).await?["data"].take()).unwrap_or_default();
+    Ok(entries.into_iter().map(|(name, bytes)| (name, bytes.0)).collect())
 }
 
 #[cfg(test)]

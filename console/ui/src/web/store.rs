@@ -55,7 +55,7 @@ impl Stored {
             origin: claim.map_or(volume, |(namespace, name)| format!("{namespace}/{name}")),
             taken_at,
             size: Bytes(backup["sizeBytes"].as_u64().unwrap_or(0)),
-            is_encrypted: backup["encrypted"] == true,
+            is_encrypted: backup["encrypted"] == true || backup["keyId"].is_string(),
             lost_blocks: backup["lostBlocks"].as_u64().unwrap_or(0),
         }
     }

@@ -98,6 +98,7 @@ impl Attempt<'_> {
             sent_bytes: 0,
             description,
             key,
+            key_id: None,
         };
         Ok((Snapshot(reader, self.count_read), info))
     }
@@ -143,5 +144,5 @@ async fn list(store: &dyn Store, history: Option<VolumeId>, page: Option<&str>) 
     }
     let backups = basalt_backup::list(store, history, None, 1).await?;
     let next = backups.last().map(|last| last.id.to_string());
-    Ok(Outcome::Page(BackupPage { backups, next, damaged: Vec::new() }))
+    Ok(Outcome::Page(BackupPage { backups, next, ..BackupPage::default() }))
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use basalt_clock::{mark, planted};
 
-use super::{Entry, Head, History, TRIES_MAX};
+use super::{Head, History, TRIES_MAX};
 use crate::failure::{conflict, is_damage};
 use crate::{Result, document};
 
@@ -56,13 +56,8 @@ impl History<'_> {
         let mut fenced = Vec::new();
         for run in std::mem::take(&mut head.pending) {
             if has_manifest(run.number) && !planted!("backup-damaged-head-undone") {
-                let entry = Entry { id: run.id, run: run.number, taken_at_ms: 0 };
-                let taken_at_ms = match self.manifest(entry).await {
-                    // It may be the newest, so no other backup must pass for that.
-                    Err(failure) if is_damage(&failure) => head.backups.last().map_or(0, |it| it.taken_at_ms),
-                    manifest => manifest?.info.taken_at_ms,
-                };
-                head.publish(Entry { taken_at_ms, ..entry });
+                let taken_at_ms = self.time(Some(&run.entry())).await?;
+                self.publish(&mut head, run.entry(), taken_at_ms).await?;
             } else {
                 fenced.push(run.id);
             }

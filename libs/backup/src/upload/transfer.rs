@@ -44,13 +44,14 @@ type Batch = (Checkpoint, Option<(PackId, Vec<u8>)>);
 impl Transfer<'_> {
     /// Sends the rest of the snapshot, and returns its tree once all packs are durable.
     pub(super) async fn run(&self, start: &Start) -> Result<(Checkpoint, Holes), Stop> {
-        let (run, plan) = (start.run, start.plan(self.source, self.size));
+        let plan = start.plan(self.source, self.size);
         let ((batches, to_upload), (uploaded, to_save)) =
             (mpsc::channel(0), mpsc::channel(UPLOADS_IN_FLIGHT));
-        let (tree, pack) = (start.tree(), PackWriter::new(run.number, self.pack_bytes));
-        let packer = Packer { tree, pack, state: run.start, unsaved_chunks: 0, batches };
+        let pack = PackWriter::new(self.history.id, start.run.number, start.key.clone(), self.pack_bytes);
+        let packer =
+            Packer { tree: start.tree(), pack, state: start.origin.start, unsaved_chunks: 0, batches };
         let upload = self.upload(to_upload, uploaded).map_err(Stop::Data);
-        let save = self.save(run.number, to_save).map_err(Stop::Data);
+        let save = self.save(start, to_save).map_err(Stop::Data);
         let (end, (), ()) = try_join3(self.pack(plan, packer), upload, save).await?;
         (self.progress)(self.size, self.size);
         Ok(end)
@@ -127,10 +128,11 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    async fn save(&self, run: u32, checkpoints: Receiver<Checkpoint>) -> Result<(), Failure> {
+    async fn save(&self, start: &Start, checkpoints: Receiver<Checkpoint>) -> Result<(), Failure> {
+        let key = self.history.key("checkpoints", start.run.number);
         let mut waiting = checkpoints.ready_chunks(UPLOADS_IN_FLIGHT + 1);
         while let Some(newest) = waiting.next().await.and_then(|mut all| all.pop()) {
-            self.history.store.put(&self.history.key("checkpoints", run), document::emit(&newest)).await?;
+            document::put(self.history.store, &key, newest, start.key.as_ref()).await?;
             (self.progress)(self.size.min(newest.position * CHUNK), self.size);
         }
         Ok(())

@@ -8,6 +8,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::{Identity, IdentitySource, Proxy, Secret};
+use crate::Keyring;
 use crate::store::{
     ACCESS_KEY_ID, ConfigError as FieldError, Credentials, SECRET_ACCESS_KEY, SESSION_TOKEN, checked_path,
     is_word,
@@ -44,6 +45,9 @@ pub struct StoreConfig {
     pub identity: Option<Identity>,
     /// Proxy for the store and the token service.
     pub proxy: Option<Proxy>,
+    /// Keys of the backups. A daemon of 0.3.0 ignores them, so none encrypts below feature level 21.
+    #[serde(default)]
+    pub keys: Keyring,
 }
 
 /// Location of a target.
@@ -128,6 +132,7 @@ impl StoreConfig {
             secret: None,
             identity: None,
             proxy: None,
+            keys: Keyring::default(),
         })
     }
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use basalt_calls::v2::{Call, Identity, Job, Task};
-use basalt_calls::{Answer, BackupKey, BackupKeyError, BackupWrap, JobState};
+use basalt_calls::{Answer, JobState};
 use basalt_client::ClientError;
 use basalt_crds::backup_target::v2::BackupTarget;
 use basalt_crds::{Backup, FIELD_MANAGER, Volume};
-use basalt_model::{DataKey, Mutation};
-use basalt_plan::backup::{Action, Change, Object, Problem, Reply, Work, audience, store_config};
+use basalt_model::{FeatureLevel, Mutation};
+use basalt_plan::backup::{Action, BackupKeys, Change, Object, Problem, Reply, Work, audience, store_config};
 use basalt_plan::{Event, RejectionKind};
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
 use kube::{Api, Resource as _};
@@ -57,12 +57,12 @@ impl Backups<'_> {
             }
             Action::Run(work) => self.poll(*work).await,
             Action::WrapKey(target, id) => {
-                let backup_key = self.backup_key(&target).await?;
+                let backup_key = self.backup_keys(&target).await?.current()?.clone();
                 let key = keys::data_key(self.client, self.key_stores, id).await.map_err(Problem::no_key)?;
                 Ok(Reply::Wrapped(backup_key.wrap(&key)))
             }
             Action::SupplyKey(target, wrap, id) => {
-                let key = self.unwrap(&target, &wrap).await?;
+                let key = self.backup_keys(&target).await?.unwrap(&wrap)?;
                 keys::supply_import_key(self.client, self.key_stores, id, &key)
                     .await
                     .map_err(Problem::no_key)?;
@@ -118,9 +118,14 @@ impl Backups<'_> {
             entries.insert(Identity::TOKEN_ENTRY.to_owned(), self.tokens.get(audience).await?);
         }
         let store = store_config(&target, &|entry| entries.get(entry).map(|bytes| bytes.to_vec()));
-        let store = store.map_err(Problem::invalid_target)?;
-        if task == Task::Probe && target.spec.key_secret.is_some() {
-            self.backup_key(&target).await?;
+        let mut store = store.map_err(Problem::invalid_target)?;
+        if target.spec.key_secret.is_some() {
+            let control = &self.context.control;
+            if matches!(task, Task::Backup { .. }) && control.level() < FeatureLevel::RELEASE_0_4 {
+                // A level that is out of date would leave the backup in clear.
+                control.cluster().await.map_err(Problem::no_mover)?;
+            }
+            store.keys = self.backup_keys(&target).await?.for_task(&task, control.level())?;
         }
         let call = Call::from(Job::new(name, store, task));
         let mut state = match self.context.control.call_node(&node, &call).await {
@@ -138,19 +143,8 @@ impl Backups<'_> {
         Ok(Reply::Job(state))
     }
 
-    async fn backup_key(&self, target: &BackupTarget) -> Result<BackupKey, Problem> {
-        let (entries, entry) =
-            (self.secret(target.spec.key_secret.as_deref()).await?, BackupKey::SECRET_ENTRY);
-        let missing =
-            || Problem::no_key(format!("the Secret of spec.keySecret has no entry `{entry}`: add it"));
-        BackupKey::parse(entries.get(entry).ok_or_else(missing)?).map_err(Problem::no_key)
-    }
-
-    /// Tries every entry, so that backups from before a change of the key stay usable.
-    async fn unwrap(&self, target: &BackupTarget, wrap: &BackupWrap) -> Result<DataKey, Problem> {
-        let entries = self.secret(target.spec.key_secret.as_deref()).await?;
-        let key = entries.values().find_map(|entry| BackupKey::parse(entry).ok()?.unwrap(wrap).ok());
-        key.ok_or_else(|| Problem::no_key(BackupKeyError::WrongKey))
+    async fn backup_keys(&self, target: &BackupTarget) -> Result<BackupKeys, Problem> {
+        Ok(BackupKeys::new(&self.secret(target.spec.key_secret.as_deref()).await?))
     }
 
     /// Returns the entries of a Secret; none without a name.

@@ -94,6 +94,7 @@ impl Problem {
     pub(super) const DAMAGED: &str = "BackupDamaged";
     pub(super) const EXPENDED: &str = "Expended";
     pub(super) const NO_SPACE: &str = "NoSpaceLeft";
+    pub(super) const NO_KEY: &str = "BackupKeyNeeded";
     pub(super) const NO_MOVER: &str = "MoverUnreachable";
 
     pub(super) fn new(reason: &'static str, message: impl ToString) -> Self {
@@ -112,7 +113,7 @@ impl Problem {
 
     /// A key is missing or wrong.
     pub fn no_key(message: impl ToString) -> Self {
-        Self::new("BackupKeyNeeded", message)
+        Self::new(Self::NO_KEY, message)
     }
 }
 
@@ -125,6 +126,7 @@ impl From<Failure> for Problem {
             FailureKind::Damaged => Self::DAMAGED,
             FailureKind::Unsupported => "Unsupported",
             FailureKind::NoSpace => Self::NO_SPACE,
+            FailureKind::KeyNeeded => Self::NO_KEY,
             FailureKind::Unavailable if failure.is_of_pool() => "SnapshotUnavailable",
             FailureKind::Unavailable => "StoreUnavailable",
         };

@@ -62,6 +62,7 @@ impl Pass<'_> {
     /// Returns the write of the store's verdict. Any other failure proves nothing about its content.
     fn correction(&self, target: &BackupTarget, backup: &Arc<Backup>, memory: &Memory) -> Option<Action> {
         let status = backup.status.clone()?;
+        let is_plain = status.conditions.iter().any(|it| it.reason == "Ready");
         let (phase, state) = match &memory.outcome {
             Some(Outcome::Backup(_)) => (BackupPhase::Ready, readiness(&status, memory)),
             _ if memory.has(Problem::NOT_FOUND) => {
@@ -70,7 +71,12 @@ impl Pass<'_> {
                 (BackupPhase::Failed, Problem::new(Problem::NOT_FOUND, message))
             }
             _ if memory.has(Problem::DAMAGED) => (BackupPhase::Failed, memory.problem.clone()?),
-            _ if !is_ready(target) && status.conditions.iter().any(|it| it.reason == "Ready") => {
+            _ if memory.has(Problem::NO_KEY) && is_plain => {
+                let message = "it is complete, but cannot be restored until the Secret of its target's \
+                    spec.keySecret has the backup key of that time";
+                (BackupPhase::Ready, Problem::new("Ready", message))
+            }
+            _ if !is_ready(target) && is_plain => {
                 let message = "it was complete, but may be gone: its BackupTarget cannot be read";
                 (BackupPhase::Ready, Problem::new("Ready", message))
             }

@@ -179,7 +179,7 @@ impl Memory {
         }
         if !is_silence || self.failures.is_multiple_of(SILENCES_MAX) {
             self.move_on();
-            (self.has_turn, self.supplied) = (false, None);
+            (self.has_turn, self.supplied, self.wrap) = (false, None, None);
         }
         self.problem = Some(problem);
     }

@@ -35,7 +35,7 @@ pub use self::backups::was_complete;
 pub use self::deletion::needs_lookup;
 use self::memory::Memory;
 pub(crate) use self::restores::{missed_restore, restored_spec, wait_reason};
-pub use self::stores::{WEB_IDENTITY_ACCOUNT, audience, store_config, token_request};
+pub use self::stores::{BackupKeys, WEB_IDENTITY_ACCOUNT, audience, store_config, token_request};
 pub use self::verification::VERIFIED;
 pub(crate) use self::verification::is_intact;
 

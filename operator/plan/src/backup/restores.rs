@@ -32,9 +32,9 @@ use crate::{Event, EventKind, InvalidSpec, volume_spec};
 
 /// Pause between a standby's listings of its history.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
-/// Time for which a promotion waits for a store that fails, or does not list.
+/// Time for which a store may fail, or not list. A promotion then asks for consent, or goes on if it has that.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time for which a promotion waits for a fetch that neither fails nor advances.
+/// The same for a fetch that neither fails nor advances.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Absence of an import's node after which a standby fetches its data again. A reboot is shorter.
 const STANDBY_ABSENCE_MAX: Duration = Duration::from_secs(600);
@@ -46,8 +46,6 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Annotation of a standby with the id and the order of its complete backup, which the store may delete.
 const HELD_ANNOTATION: &str = "basalt.storage/fetched-order";
-/// Annotation of a standby that is `true` while the store has a backup that it cannot describe.
-const UNREADABLE_ANNOTATION: &str = "basalt.storage/unreadable-backup";
 
 /// Memory of the search for the backup to fetch.
 #[derive(Default)]
@@ -66,16 +64,14 @@ pub(super) struct Search {
     filling: Option<VolumeId>,
     /// Import whose last job found its backup deleted. No job can seal it any more, so it may take another.
     orphan: Option<VolumeId>,
-    /// True if the store has a backup, or a part of one, that it cannot describe. `None` until it has told.
-    has_unreadable: Option<bool>,
     /// Imports that jobs have filled under the present name, if this operator has given that name.
     filled: Option<BTreeSet<VolumeId>>,
 }
 
 impl Search {
-    /// Begins anew after a change of the spec. A promotion must still know of an unreadable backup.
+    /// Begins anew after a change of the spec.
     pub(super) fn restart(self) -> Self {
-        Self { has_unreadable: self.has_unreadable, filled: self.filled, ..Self::default() }
+        Self { filled: self.filled, ..Self::default() }
     }
 
     pub(super) fn begin(&mut self, task: &Task) {
@@ -85,12 +81,8 @@ impl Search {
     }
 
     pub(super) fn note(&mut self, failure: &Failure) {
-        match (self.filling, failure.kind) {
-            (Some(import), FailureKind::NotFound) => self.orphan = Some(import),
-            (Some(_), _) => (),
-            (None, FailureKind::Damaged | FailureKind::Unsupported) => self.has_unreadable = Some(true),
-            (None, _) if failure.is_of_incomplete_target() => self.has_unreadable = Some(true),
-            (None, _) => (),
+        if failure.kind == FailureKind::NotFound {
+            self.orphan = self.filling.or(self.orphan);
         }
     }
 
@@ -213,36 +205,16 @@ impl<'a> Fetch<'a> {
             _ => RestorePhase::Restoring,
         };
         self.take_outcome();
-        // The annotation is set before any status, and cleared only once the status has the newer backup.
-        if let Some(write) = self.record_unreadable(true) {
-            return Some(write);
-        }
         let step = if self.status.phase == RestorePhase::Restored { Ok(None) } else { self.step(held) };
         let mut problem = step.as_ref().err().or(self.memory.problem.as_ref()).cloned();
         let events = Vec::from_iter(held.and_then(|_| self.end_catch_up(&mut problem)));
         self.summarize(problem);
         if status_of(self.object) == Some(&self.status) {
-            return self.record_unreadable(false).or(step.ok().flatten());
+            return step.ok().flatten();
         }
         let status =
             VolumeStatus { restore: Some(self.status), ..self.object.status.clone().unwrap_or_default() };
         Some(Action::Write(Object::Volume(Arc::clone(self.object)), Change::Status(json!(status)), events))
-    }
-
-    fn had_unreadable(&self) -> bool {
-        annotation(&self.object.metadata, UNREADABLE_ANNOTATION) == Some("true")
-    }
-
-    /// Returns the write of the store's last answer, if that is `value` and a promotion may need it.
-    fn record_unreadable(&self, value: bool) -> Option<Action> {
-        let is_news = self.memory.search.has_unreadable == Some(value) && self.had_unreadable() != value;
-        (is_news && matches!(self.status.phase, RestorePhase::Standby | RestorePhase::Promoting))
-            .then(|| self.annotate(UNREADABLE_ANNOTATION, value))
-    }
-
-    fn annotate(&self, key: &str, value: impl ToString) -> Action {
-        let patch = annotate(&self.object.metadata, key, value);
-        Action::Write(Object::Volume(Arc::clone(self.object)), patch, Vec::new())
     }
 
     fn import(&self, name: Option<&str>) -> Option<&'a Snapshot> {
@@ -271,10 +243,7 @@ impl<'a> Fetch<'a> {
         match self.memory.outcome.take() {
             Some(Outcome::Backup(info)) => self.memory.search.found = Some((*info, false)),
             Some(Outcome::Page(page)) => match page.backups.into_iter().next() {
-                Some(newest) => {
-                    self.memory.search.found = Some((newest, true));
-                    self.memory.search.has_unreadable = Some(false);
-                }
+                Some(newest) => self.memory.search.found = Some((newest, true)),
                 None => {
                     self.refuse(Problem::new(Problem::NOT_FOUND, "the store has no backup of that volume"))
                 }
@@ -380,7 +349,8 @@ impl<'a> Fetch<'a> {
     fn record_order(&self, held: &BackupInfo) -> Option<Action> {
         let order =
             BackupOrder::of(&held.description.annotations).filter(|_| self.recorded_order().is_none())?;
-        Some(self.annotate(HELD_ANNOTATION, json!((held.id, order))))
+        let patch = annotate(&self.object.metadata, HELD_ANNOTATION, json!((held.id, order)));
+        Some(Action::Write(Object::Volume(Arc::clone(self.object)), patch, Vec::new()))
     }
 
     /// Returns true if the complete import has lost blocks that its backup has, or is promoted and may have.
@@ -514,8 +484,8 @@ impl<'a> Fetch<'a> {
         run(target, node, format!("restore-{}", uid(&self.object.metadata)), task)
     }
 
-    /// Promotes with the complete import if the newest backup cannot be had. A backup that is known to be
-    /// newer is given up only with consent; until then `shown` says so.
+    /// Promotes with the complete import if the newest backup cannot be had. A store that fails may have a
+    /// newer one, so that needs consent; until then `shown` says so.
     fn end_catch_up(&mut self, shown: &mut Option<Problem>) -> Option<Event> {
         let problem = shown.as_ref();
         if problem.is_some_and(|problem| problem.reason == Problem::NO_MOVER) && self.memory.problem.is_none()
@@ -533,17 +503,12 @@ impl<'a> Fetch<'a> {
         // The reason stays until the store has named a backup, so a new operator knows of it too.
         let was_waiting =
             self.status.reason == NEWER_BACKUP_UNAVAILABLE && self.memory.search.found.is_none();
-        let is_repair = self.status.fetching == self.status.backup_id;
-        let is_behind = was_waiting
-            || self.awaited_backup().is_some()
-            || self.memory.search.has_unreadable.unwrap_or(self.had_unreadable())
-            || (self.status.fetching.is_some() && !is_repair);
-        if is_behind && annotation(&self.object.metadata, CONSENT_ANNOTATION) != Some("true") {
+        if annotation(&self.object.metadata, CONSENT_ANNOTATION) != Some("true") {
             if is_late || was_waiting {
                 let (volume, data) = (name(&self.object.metadata), self.data());
                 let message = format!(
-                    "a newer backup cannot be fetched: {why}. Repair that, or go on with {data}: `kubectl basalt \
-                     backup promote {volume} --accept-older-data`"
+                    "the newest backup cannot be fetched: {why}. Repair that, or go on with {data}: `kubectl \
+                     basalt backup promote {volume} --accept-older-data`"
                 );
                 *shown = Some(Problem::new(NEWER_BACKUP_UNAVAILABLE, message));
             }
@@ -552,6 +517,8 @@ impl<'a> Fetch<'a> {
         if !is_late {
             return None;
         }
+        let is_repair = self.status.fetching == self.status.backup_id;
+        let is_behind = self.awaited_backup().is_some() || (self.status.fetching.is_some() && !is_repair);
         self.status.phase = RestorePhase::Restored;
         let risk = match (is_behind, is_repair) {
             (true, _) => "a newer backup is given up",

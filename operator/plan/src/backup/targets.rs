@@ -7,7 +7,7 @@ use basalt_calls::Outcome;
 use basalt_calls::v2::Task;
 use basalt_crds::backup_target::v2::BackupTarget;
 use basalt_crds::{BackupTargetStatus, Conditions, Status};
-use basalt_model::NodeName;
+use basalt_model::{FeatureLevel, NodeName};
 use serde_json::json;
 
 use super::verification::mention_round;
@@ -42,7 +42,13 @@ impl<'a> Pass<'a> {
         let node = self.any_node(memory).map_err(|problem| mention_round(target, problem));
         if let Some(Outcome::Probed { folder_id }) = &memory.outcome {
             status.folder_id = status.folder_id.or_else(|| folder_id.clone());
-            conditions.set(READY, Status::True, "Reachable", "the store has passed its probe");
+            let is_upgrading = (FeatureLevel::BACKUPS..FeatureLevel::RELEASE_0_4).contains(&self.view.level);
+            let message = if is_upgrading && target.spec.key_secret.is_some() {
+                "the store has passed its probe; its key encrypts whole backups only from feature level 21 on"
+            } else {
+                "the store has passed its probe"
+            };
+            conditions.set(READY, Status::True, "Reachable", message);
         } else if let Some(problem) = node.as_ref().err().or(memory.problem.as_ref()) {
             conditions.set(READY, Status::False, problem.reason, problem.message.clone());
         } else if old.observed_generation == generation {

@@ -130,6 +130,12 @@ impl<'a> Pass<'a> {
         let write = self.complete_backups(name(&target.metadata)).find_map(|backup| {
             let id = id_of(backup).filter(|id| id.history == history)?;
             match &memory.verdict {
+                Some(verdict) if verdict.is_locked(id.backup) => {
+                    let message =
+                        "it was not read: add the backup key of that time to the Secret of spec.keySecret";
+                    let is_unknown = !backup.status.as_ref().is_some_and(has_damage);
+                    is_unknown.then(|| self.judge(backup, Status::Unknown, "VerificationFailed", message))?
+                }
                 Some(verdict) => match verdict.of(id.backup)? {
                     Ok(()) => self.judge(backup, Status::True, "Intact", &intact),
                     Err(damage) => self.judge(backup, Status::False, Problem::DAMAGED, damage),

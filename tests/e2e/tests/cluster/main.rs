@@ -67,6 +67,8 @@ const TESTS: &[Test] = &[
     ("backups_through_a_faulty_proxy", backups::through_a_faulty_proxy),
     ("backups_of_claims_return_with_one_command", backups::bad_day::claims_return),
     ("backups_with_a_web_identity_send_a_token", backups::bad_day::a_web_identity_sends_a_token),
+    ("backups_with_a_key_show_neither_data_nor_names", backups::keys::hide_data_and_names),
+    ("nightly_backups_outlast_changes_of_the_key", backups::keys::change),
     ("nightly_backups_promotion_needs_consent", backups::bad_day::a_promotion_needs_consent),
     ("nightly_backups_that_are_lost_are_not_deleted", backups::bad_day::a_lost_backup_is_not_deleted),
     ("nightly_backups_in_a_folder", backups::in_a_folder),

@@ -71,12 +71,15 @@ impl Backup {
         self.published.borrow().as_ref().map_or(0, |info| info.stored_bytes)
     }
 
-    /// Returns the stored manifests of its runs, by key.
+    /// Returns the stored manifests of the runs that heads have for it, by key.
     pub(super) fn manifests(&self, world: &World) -> BTreeMap<String, Vec<u8>> {
-        let (objects, id) = (world.memory.objects.borrow(), self.id.to_string());
-        let own = objects
-            .iter()
-            .filter(|it| it.0.contains("/manifests/") && String::from_utf8_lossy(it.1).contains(&id));
+        let objects = world.memory.objects.borrow();
+        let heads = objects.iter().filter(|it| it.0.contains("/head/"));
+        let heads = String::from_iter(heads.map(|it| String::from_utf8_lossy(it.1)));
+        let own = objects.iter().filter(|it| {
+            let run = it.0.split_once("/manifests/").map(|(_, run)| run.trim_start_matches('0'));
+            run.is_some_and(|run| heads.contains(&format!(r#""id":"{}","run":{run},"#, self.id.backup)))
+        });
         own.map(|(key, bytes)| (key.clone(), bytes.clone())).collect()
     }
 

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use basalt_backup::memory::MemoryStore;
 use basalt_backup::{Reply, Store};
-use basalt_calls::{Failure, FailureKind};
+use basalt_calls::{Failure, FailureKind, Keyring};
 use basalt_clock::{Random, SeededRandom};
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -129,6 +129,10 @@ impl World {
 }
 
 impl Store for World {
+    fn keyring(&self) -> Keyring {
+        self.memory.keyring()
+    }
+
     fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> Reply<'a, Option<Vec<u8>>> {
         let one_in = if key.contains("/head/") { 20 } else { 200 };
         self.send("get", key, one_in, Rc::new(move |store, key| store.get(key, range.clone())))

@@ -59,7 +59,7 @@ pub(super) fn promote(Context { fields, title, .. }: &Context<'_>, standby: &Act
     let fields = html! {
         (fields.text("claim", "Claim to create, if any: NAMESPACE/CLAIM", "", false))
         (fields.text("class", CLASS, "", false))
-        (fields.tick("accept-older-data", "on", "Go on if a newer backup cannot be fetched", false))
+        (fields.tick("accept-older-data", "on", "Go on if the newest backup cannot be fetched", false))
         (fields.confirm(title))
     };
     Form::new(format!("Promote {title}"), explanation, fields, "Promote")

@@ -105,8 +105,7 @@ fn a_promotion_waits_for_a_backup_that_only_the_cluster_knows() {
         rig.edit("copy")["restore"]["standby"] = json!(false);
         rig.reaches("copy", "NewerBackupUnavailable");
         if consents {
-            let metadata = &mut rig.objects.get_mut("copy").unwrap()["metadata"];
-            metadata["annotations"]["basalt.storage/accept-older-data"] = json!("true");
+            rig.consent();
         } else {
             rig.is_store_down = false;
             rig.store.extend(unseen);
@@ -161,19 +160,30 @@ fn a_fetch_that_outlasts_its_backup_keeps_its_import_unless_that_may_have_a_twin
 }
 
 #[test]
-fn an_unreadable_backup_is_remembered_from_before_the_promotion() {
-    for is_repaired in [false, true] {
-        let (mut rig, _) = with_standby();
-        rig.list_failure = Some(FailureKind::Damaged);
-        rig.reaches("copy", "BackupDamaged");
-        rig.list_failure.take_if(|_| is_repaired);
-        (0..10).for_each(|_| rig.round());
-        let noted = &rig.objects["copy"]["metadata"]["annotations"]["basalt.storage/unreadable-backup"];
-        assert_eq!(noted == "true", !is_repaired);
-        (rig.is_store_down, rig.crash_at) = (true, rig.actions + 1);
-        rig.reaches("copy", "StoreUnavailable");
+fn a_promotion_waits_for_a_failing_store_although_it_knows_of_no_newer_backup() {
+    let causes: [fn(&mut Rig); 4] = [
+        |rig| rig.is_store_down = true,
+        |rig| rig.list_failure = Some(FailureKind::Denied),
+        |rig| rig.list_failure = Some(FailureKind::KeyNeeded),
+        |rig| rig.store.clear(),
+    ];
+    for cause in causes {
+        let mut rig = Rig::new();
+        let [first, second] = ["first", "second"].map(|name| rig.back_up(name));
+        // Another cluster has made the backups, and the standby has not seen the second.
+        rig.objects.retain(|_, object| object["kind"] != "Backup");
+        let unseen = rig.store.split_off(1);
+        rig.restore(first, true);
+        rig.fetches(first);
+        cause(&mut rig);
         rig.edit("copy")["restore"]["standby"] = json!(false);
-        rig.reaches("copy", if is_repaired { "Online" } else { "NewerBackupUnavailable" });
+        rig.crash_at = rig.actions + 20;
+        (0..150).for_each(|_| rig.round());
+        let status = &rig.status("copy")["restore"];
+        assert!(status["phase"] == "Promoting" && status["reason"] == "NewerBackupUnavailable", "{status}");
+        assert!(status["message"].to_string().contains("--accept-older-data"), "{status}");
+        (rig.store, rig.is_store_down, rig.list_failure) = (unseen, false, None);
+        assert_eq!(rig.content().0, second);
     }
 }
 

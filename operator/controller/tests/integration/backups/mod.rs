@@ -7,6 +7,7 @@ mod verification;
 use basalt_calls::BackupId;
 use basalt_model::Mutation;
 use basalt_plan::Definition;
+use basalt_plan::backup::CONSENT_ANNOTATION;
 use serde_json::json;
 
 use self::rig::Rig;
@@ -34,6 +35,11 @@ impl Rig {
     fn restore(&mut self, id: BackupId, standby: bool) {
         let restore = json!({"target": "t", "backupId": id, "standby": standby});
         self.create("Volume", "copy", json!({"size": "1Gi", "thin": true, "restore": restore}));
+    }
+
+    /// Lets the promotion of `copy` go on with the data that it has.
+    fn consent(&mut self) {
+        self.objects.get_mut("copy").unwrap()["metadata"]["annotations"][CONSENT_ANNOTATION] = json!("true");
     }
 
     fn fetches(&mut self, id: BackupId) {
@@ -229,7 +235,7 @@ fn a_restore_gets_the_count_that_its_backup_has_recorded() {
 }
 
 #[test]
-fn a_standby_never_goes_back_and_is_promoted_without_its_store() {
+fn a_standby_never_goes_back_and_is_promoted_without_its_store_only_with_consent() {
     let mut rig = Rig::new();
     let first = rig.back_up("first");
     rig.restore(first, true);
@@ -240,6 +246,8 @@ fn a_standby_never_goes_back_and_is_promoted_without_its_store() {
     (0..30).for_each(|_| rig.round());
     rig.is_store_down = true;
     rig.edit("copy")["restore"]["standby"] = json!(false);
+    rig.reaches("copy", "NewerBackupUnavailable");
+    rig.consent();
     assert_eq!(rig.content().0, second);
     assert!(rig.events.iter().any(|reason| reason == "PromotedWithoutCatchUp"));
     assert!(rig.status("copy")["restore"]["message"].to_string().contains("a newer backup may exist"));

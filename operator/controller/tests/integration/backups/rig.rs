@@ -283,6 +283,7 @@ impl Rig {
                         sent_bytes: 1,
                         description,
                         key,
+                        key_id: None,
                     };
                     self.store.push(info.with_lost_blocks(self.lost.get(&snapshot).copied().unwrap_or(0)));
                 }

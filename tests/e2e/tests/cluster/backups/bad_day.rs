@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 
 use basalt_backup::memory::MemoryImage;
 use basalt_backup_store::Target;
-use basalt_calls::BackupId;
 use basalt_calls::v2::StoreConfig;
+use basalt_calls::{BackupId, BackupKey, Keyring};
 use basalt_model::VolumeId;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
+use super::rig::BACKUP_KEY;
 use super::*;
 
 pub(crate) fn claims_return(cluster: &Cluster) {
@@ -107,7 +108,8 @@ pub(crate) fn a_web_identity_sends_a_token(cluster: &Cluster) {
     assert!(has_token, "{request}");
 }
 
-/// Writes a backup as another cluster would. The first has 1 MiB of data, and each later one 3 MiB.
+/// Writes a backup as another cluster would. The first has 1 MiB of data in clear, and each later one has 3 MiB
+/// under the key.
 fn write_backup(folder: &Path, history: u128, second: u8, claim: &str) -> BackupId {
     let id = BackupId { history: VolumeId::from_random(history), backup: uuid::Uuid::new_v4() };
     let (source, (seed, mib)) = (MemoryImage::new(16 << 20), if second == 1 { (OLD, 1) } else { (NEW, 3) });
@@ -120,8 +122,11 @@ fn write_backup(folder: &Path, history: u128, second: u8, claim: &str) -> Backup
     (info.block_size, info.description.claim) = (512, Some(claim.to_owned()));
     info.description.annotations.insert("basalt.storage/settings".to_owned(), settings.to_string());
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let target =
-            Target::open(&StoreConfig::new(&format!("file://{}", folder.display())).unwrap()).unwrap();
+        let mut config = StoreConfig::new(&format!("file://{}", folder.display())).unwrap();
+        if second > 1 {
+            config.keys = Keyring::default().encrypting(&BackupKey::parse(BACKUP_KEY.as_bytes()).unwrap());
+        }
+        let target = Target::open(&config).unwrap();
         basalt_backup::backup(&target, &source, info, second.into(), &|_, _| ()).await.unwrap().id
     })
 }

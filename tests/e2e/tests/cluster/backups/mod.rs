@@ -1,6 +1,7 @@
 //! Backups, restores and standbys, driven with `kubectl basalt backup`.
 
 pub(super) mod bad_day;
+pub(super) mod keys;
 mod rig;
 
 use std::fs;
@@ -51,6 +52,7 @@ fn round_trip(cluster: &Cluster, store: &Store) {
     assert!(store.server.iter().all(|server| server.proxy().is_spent()), "a fault was not met");
     assert_eq!(store.names(), ["second", "first"]);
     assert_eq!(site.plugin("backup list").unwrap(), store.backup("list").unwrap());
+    refused(store.backup_without_key("list"), "--key-file");
 
     site.finish("delete first");
     refused(store.backup("verify first"), "no backup fits");
@@ -87,8 +89,8 @@ pub(super) fn encrypted_and_replicated(cluster: &Cluster) {
         );
     }
     fs::write(store.path("wrong"), [7; 32]).unwrap();
-    refused(store.backup("export second image"), "--key-file");
-    refused(store.backup("export second image --key-file=wrong"), "another backup key");
+    refused(store.backup_without_key("export second image"), "--key-file");
+    refused(store.backup_without_key("export second image --key-file=wrong"), "another backup key");
     assert!(!store.path("image").exists() && store.export("second") == expected);
 
     site.finish("restore first --volume=restored --size=32Mi --allow-host=*");

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::{ONLINE_DEADLINE, online};
 
-const BACKUP_KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
+pub(super) const BACKUP_KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 
 /// Bucket or folder.
 pub(super) struct Store {
@@ -55,8 +55,12 @@ impl Store {
         self.dir.path().join(name)
     }
 
-    /// Runs a command of `backup` that knows of no cluster.
+    /// Runs a command of `backup` that has the backup key, and knows of no cluster.
     pub(super) fn backup(&self, line: &str) -> Result<Value, Error> {
+        self.backup_without_key(&format!("{line} --key-file=key"))
+    }
+
+    pub(super) fn backup_without_key(&self, line: &str) -> Result<Value, Error> {
         let mut command = self.plugin(&format!("backup {line} --url={}", self.url));
         if let Some(server) = &self.server {
             command.arg(format!("--endpoint={}", server.endpoint())).env("AWS_ACCESS_KEY_ID", ACCESS_KEY_ID);
@@ -73,7 +77,7 @@ impl Store {
 
     /// Returns the image of a backup.
     pub(super) fn export(&self, name: &str) -> Vec<u8> {
-        self.backup(&format!("export {name} image --overwrite --key-file=key")).unwrap();
+        self.backup(&format!("export {name} image --overwrite")).unwrap();
         fs::read(self.path("image")).unwrap()
     }
 

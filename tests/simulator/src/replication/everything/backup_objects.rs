@@ -9,7 +9,7 @@ use crate::replication::volume::node_number;
 use crate::replication::world::World;
 use basalt_backup::memory::MemoryStore;
 use basalt_calls::v2::Task;
-use basalt_calls::{BackupWrap, Failure, JobState, Outcome, Progress};
+use basalt_calls::{BackupKey, BackupWrap, Failure, JobState, Keyring, Outcome, Progress};
 use basalt_clock::Random;
 use basalt_crds::Backup;
 use basalt_crds::backup_target::v2::BackupTarget;
@@ -177,6 +177,8 @@ impl World {
             }
         }
         let (store, life, asked) = (Rc::clone(&objects.store), Rc::new(()), task.clone());
+        let backup_key = BackupKey::parse(&[1; 32]).expect("the key has 32 bytes");
+        store.keyring.replace(Keyring::default().encrypting(&backup_key));
         let held = Rc::clone(&life);
         let run = handle.spawn(async move {
             let (_held, snapshots) = (held, &agent.snapshot_access());

@@ -120,8 +120,8 @@ spec:
                 type: object
               keySecret:
                 description: |-
-                  Name of a Secret in Basalt's namespace whose entry `key` is the backup key. Encrypted volumes need it,
-                  so keep a copy outside the cluster. A restore also tries the other entries, which may hold older keys.
+                  Name of a Secret in Basalt's namespace whose entry `key` is the backup key. It encrypts all backups,
+                  so keep a copy outside the cluster. The other entries may hold the keys of older backups.
                 maxLength: 253
                 nullable: true
                 type: string
