@@ -1,4 +1,5 @@
-# `allowedHosts: ["*"]` lets any host connect, which suits a first try on loopback. In earnest, list the NQNs of your hosts.
+# `allowedHosts: ["*"]` lets any host connect, which suits a first try on loopback. Otherwise give each host a key
+# with `kubectl basalt volume hosts`.
 apiVersion: basalt.storage/v1alpha1
 kind: Volume
 metadata:

@@ -14,6 +14,7 @@ from waiting import eventually
 
 # Removed when the interpreter ends.
 FOLDER = tempfile.TemporaryDirectory(prefix="basalt-packages-")
+# The previous release has no logins for `verify`.
 VERIFIER = "nqn.2026-01.storage.basalt:host:kubectl-basalt"
 PREVIOUS_VERSION = "0.3.0"
 PREVIOUS_LEVEL = 20
@@ -82,7 +83,8 @@ class Cluster:
 
     def fill(self, name: str, *flags: str) -> None:
         """Creates a volume with a pattern."""
-        self.ask("create", "volume", name, "--size=16Mi", *flags, f"--allow-host={VERIFIER}", "--wait")
+        hosts = f"--spec={{allowedHosts: ['{VERIFIER}']}}"
+        self.ask("create", "volume", name, "--size=16Mi", *flags, hosts, "--wait")
         next(iter(self.nodes)).run(f"kubectl-basalt verify {name} --size=2MiB")
 
     def check(self, name: str) -> None:

@@ -10,7 +10,8 @@ import pytest
 from loopback import Loopback
 from waiting import eventually
 
-TOOL = "nqn.2026-01.storage.basalt:host:kubectl-basalt"
+# This cluster begins below the feature level of keys.
+TOOL = "nqn.2026-01.storage.basalt:host:kubectl-basalt@anywhere"
 
 
 @pytest.fixture(scope="module")
@@ -103,15 +104,16 @@ def test_a_file_is_checked_whole_before_anything_is_created(cluster):
 
 def test_hosts_are_added_at_once_and_lose_access_although_growth_is_refused(cluster):
     def hosts():
-        return cluster.ask("volumes", "shared")["volumes"][0]["allowedHosts"]
+        return cluster.ask("volumes", "shared")["volumes"][0]["hosts"]
 
     names = [f"nqn.2014-08.org.example:{number}" for number in range(4)]
+    cluster.ask("members", "raise-level")
     cluster.ask("create", "volume", "shared", "--size=1Mi", "--wait")
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda name: cluster.ask("change", "volume", "shared", f"--allow-host={name}"), names))
     assert hosts() == names
     said = cluster.refusal("change", "volume", "shared", "--size=1Ti", f"--deny-host={names[0]}")
-    assert "the other fields were changed" in said
+    assert "volume shared" in said
     assert hosts() == names[1:]
 
 
@@ -149,5 +151,7 @@ def test_a_disk_with_data_is_left_alone_and_a_pool_goes_only_when_it_is_empty(cl
     )
     assert "still holds" in cluster.refusal("delete", "node", "n3")
     cluster.ask("delete", "volume", "there")
-    pools = result(cluster.ask("change", "node", "n3", "--remove-pool=more", "--wait"))["object"]["pools"]
+    removal = ("change", "node", "n3", "--remove-pool=more", "--wait")
+    assert "holds the trash of there" in cluster.refusal(*removal)
+    pools = result(cluster.ask(*removal, "--discard-trash"))["object"]["pools"]
     assert [pool["name"] for pool in pools] == ["default"]

@@ -140,7 +140,7 @@ def test_nightly_packages_are_installed_once_and_not_in_check_mode(lab):
 
 @pytest.mark.parametrize("firewall", ["firewalld", "ufw"])
 def test_nightly_the_firewall_lets_basalt_through(lab, firewall):
-    (a,) = lab.containers("a")
+    a, b = lab.containers("a", "b")
     # firewalld ends without /etc/protocols, and does not depend on its package.
     a.run(f"apt-get -qq update && apt-get -qq install --yes netbase {firewall}")
     a.run(
@@ -156,7 +156,15 @@ def test_nightly_the_firewall_lets_basalt_through(lab, firewall):
         return "refused" in attempt.stderr
 
     assert not answers(4420)
-    inventory = lab.inventory({"basalt_nodes": [a]}, basalt_platform="standalone")
+    groups = {"basalt_nodes": [a], "basalt_clients": [b]}
+    assert (
+        lab.playbook("prepare", lab.inventory(groups, basalt_platform="standalone"), "--limit=a").changed == 1
+    )
+    assert "refused" in b.run(f"timeout 3 bash -c ': </dev/tcp/{a.address}/4420' 2>&1", check=False)
+    assert not answers(4420)
+    inventory = lab.inventory(
+        {"basalt_nodes": [a]}, basalt_platform="standalone", basalt_firewall_sources=["192.0.2.1"]
+    )
     assert lab.playbook("prepare", inventory).changed == 1
     assert [answers(port) for port in (4420, 7441, 3260)] == [True, True, False]
     if firewall == "ufw":

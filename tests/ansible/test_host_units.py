@@ -32,7 +32,7 @@ class Host(System):
     def __init__(self, root, release, modules=MODULES):
         super().__init__(root, self.answer)
         self.packages, self.enabled, self.active = set(), set(), set()
-        self.ports = {False: set(), True: set()}
+        self.ports, self.wide = {False: set(), True: set()}, ""
         self.boot_arguments, self.fails = ["ro"], None
         self.write("/etc/os-release", release)
         self.write("/proc/sys/kernel/osrelease", "6.12.0\n")
@@ -96,8 +96,8 @@ class Host(System):
                 return 0, "storage\n", ""
             case ["firewall-cmd", "--zone=storage", *rest]:
                 ports = self.ports["--permanent" in rest]
-                ports |= {word.removeprefix("--add-port=") for word in rest if word.startswith("--add-port=")}
-                return 0, " ".join(ports), ""
+                ports |= {word.partition("=")[2] for word in rest if word.startswith("--add-rich-rule=")}
+                return 0, self.wide if "--list-ports" in rest else "\n".join(ports), ""
             case ["ufw", "status"]:
                 return 127, "", ""
             case _:
@@ -113,6 +113,7 @@ class Host(System):
     def prepared(self, needs=EVERYTHING, check_mode=False, **parameters):
         run = Preparation(self, needs, check_mode)
         defaults = {name: argument["default"] for name, argument in ARGUMENTS.items()}
+        defaults |= {"firewall_sources": ["192.0.2.8"], "pod_networks": ["10.244.0.0/16"]}
         prepare(run, {**defaults, "multipath_settings": "devices {}\n", **parameters})
         return run
 
@@ -137,13 +138,27 @@ def test_check_mode_foretells_the_first_run_and_the_second_changes_nothing(tmp_p
     assert (third.changes, third.reboot_reasons) == ([], [])
 
 
+def test_ports_are_opened_to_the_inventory_only(tmp_path: Path) -> None:
+    def ports(source: str) -> set[str]:
+        return {rule.split('"')[5] for rule in host.ports[True] if f'address="{source}"' in rule}
+
+    host = Host(tmp_path, ROCKY)
+    with pytest.raises(HostError, match="set basalt_pod_networks"):
+        host.prepared(pod_networks=[])
+    assert host.prepared().warnings == []
+    assert ports("10.244.0.0/16") == {"7440", "9465", "9466", "9467", "9468"}
+    assert ports("192.0.2.8") == ports("10.244.0.0/16") | {"4420", "3260", "7441", "4791"}
+    assert len(host.ports[True]) == 14 and host.ports[True] == host.ports[False]
+    host.wide = "22/tcp 4420/tcp"
+    assert "open 4420/tcp to all sources" in host.prepared().warnings[0]
+
+
 def test_the_rhel_family_gets_its_own_packages_and_settings(tmp_path):
     host = Host(tmp_path, ROCKY)
     host.prepared()
     assert {"iscsi-initiator-utils", "device-mapper-multipath", "librdmacm", "chrony"} <= host.packages
     assert host.active == host.enabled == {"iscsid.service", "multipathd.service", "chronyd.service"}
     assert host.boot_arguments == ["ro", "nvme_core.multipath=Y", "intel_iommu=on", "iommu=pt"]
-    assert {"4420/tcp", "3260/tcp", "7441/tcp", "4791/udp"} <= host.ports[True] == host.ports[False]
     assert "find_multipaths yes" in host.read("/etc/multipath.conf")
     assert host.read("/proc/sys/kernel/io_uring_disabled") == "1\n"
     assert "ublk_drv" not in host.read("/etc/modules-load.d/basalt.conf")
@@ -221,7 +236,11 @@ def test_only_our_own_huge_pages_are_lowered(tmp_path):
     assert host.read(HUGE_PAGES) == "500\n"
 
 
-@pytest.mark.parametrize("wrong", [{"hugepages_mib": 3900}, {"firewall_ports": ["--panic-on"]}], ids=str)
+@pytest.mark.parametrize(
+    "wrong",
+    [{"hugepages_mib": 3900}, {"firewall_ports": ["--panic-on"]}, {"firewall_sources": ["any"]}],
+    ids=str,
+)
 def test_wrong_values_name_their_variable(tmp_path, wrong):
     with pytest.raises(HostError, match=f"basalt_{next(iter(wrong))}"):
         Host(tmp_path, ROCKY).prepared(**wrong)

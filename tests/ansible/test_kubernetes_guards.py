@@ -54,6 +54,9 @@ class Canned(Kube):
         self.commands.append(" ".join(words))
         return "{}"
 
+    def items(self, kinds: str, *flags: str) -> list[object]:
+        return list(self.objects.get(kinds, []))
+
 
 def machine(ready="True", **metadata):
     status = {"nodeInfo": {"bootID": "one"}, "conditions": [{"type": "Ready", "status": ready}]}
@@ -61,9 +64,8 @@ def machine(ready="True", **metadata):
 
 
 def maintenance(state, objects, boot_id="one", **fields):
-    return Canned(
-        objects, node="n", state=state, boot_id=boot_id, drain_arguments=[], report_after=0, **fields
-    )
+    fields = {"drain_arguments": [], "report_after": 0} | fields
+    return Canned(objects, node="n", state=state, boot_id=boot_id, **fields)
 
 
 def test_a_cluster_with_the_same_names_is_neither_wiped_nor_drained():
@@ -102,6 +104,44 @@ def test_without_basalt_a_node_is_drained_and_awaited():
     with pytest.raises(KubeError, match="its Node is not ready"):
         kube_maintenance.converge(kube)
     assert '"unschedulable": false' in kube.commands[0]
+
+
+def test_the_files_of_an_empty_dir_are_deleted_only_on_request() -> None:
+    def pod(name: str, medium: str = "", phase: str = "Running", **metadata: object) -> object:
+        spec = {"volumes": [{"emptyDir": {"medium": medium}}]}
+        return {
+            "metadata": {"name": name, "namespace": "a", **metadata},
+            "spec": spec,
+            "status": {"phase": phase},
+        }
+
+    harmless = [
+        pod("memory", medium="Memory"),
+        pod("done", phase="Succeeded"),
+        pod("agent", ownerReferences=[{"kind": "DaemonSet"}]),
+        pod("csi", labels={"app.kubernetes.io/name": "basalt"}),
+    ]
+    objects = {"node": machine(), "pods": [*harmless, pod("db")]}
+    kube = maintenance("stopped", objects)
+    with pytest.raises(KubeError, match="the emptyDir data of a/db: move"):
+        kube_maintenance.converge(kube)
+    assert kube.commands == []
+    for kube in (
+        maintenance("stopped", objects, drain_arguments=["--delete-emptydir-data"]),
+        maintenance("stopped", {**objects, "pods": harmless}),
+    ):
+        kube_maintenance.converge(kube)
+        assert [command.split()[0] for command in kube.commands] == ["patch", "drain"]
+
+
+def test_a_node_with_trash_is_not_removed_unasked() -> None:
+    item = {"metadata": {"name": "n"}, "spec": {}, "status": {"clusterId": CLUSTER}}
+    entry = {"kind": "volume", "name": "v", "node": "n", "pool": "p", "purging": False}
+    objects, answers = {"node": machine(), STORAGE_NODES: item}, {"trash": {"trash": [entry]}}
+    kube = Canned(objects, answers, disks_are_lost=True, destroys_trash=False)
+    with pytest.raises(KubeError, match="n holds the trash of volume v, which"):
+        kube_remove.remove_node(kube, {"metadata": {}, "spec": {}, "status": {}}, "n")
+    assert kube.commands == []
 
 
 def test_a_start_outlasts_an_api_server_that_has_rebooted_too(monkeypatch):
@@ -191,7 +231,7 @@ def test_without_guards_a_vfio_user_guest_holds_a_running_node_back() -> None:
     assert obstacle("Offline") is None
 
 
-def test_a_disk_s_removal_wipes_only_the_pool_that_it_has_emptied_and_names_the_trash(monkeypatch):
+def test_a_disk_s_removal_wipes_only_the_pool_that_it_has_emptied_and_no_trash_unasked(monkeypatch):
     pool = {"name": "p", "disks": ["/a", "/moved", "/leaving"]}
     item = {"metadata": {"name": "n", "annotations": {}}, "spec": {"pools": [pool]}}
     known = {"name": "p", "id": POOL, "provisionedBytes": 0, "health": "Online", "disks": []}
@@ -201,7 +241,7 @@ def test_a_disk_s_removal_wipes_only_the_pool_that_it_has_emptied_and_names_the_
         "drain": {"blocked": [], "singleCopies": [], "leftToMove": []},
         "trash": {"trash": [entry | {"name": "here"}, entry | {"name": "there", "pool": "q"}]},
     }
-    kube, wiped = Canned({STORAGE_NODES: item}, answers, pools=[]), []
+    kube, wiped = Canned({STORAGE_NODES: item}, answers, pools=[], destroys_trash=False), []
 
     def edit(item, operations):
         item["spec"]["pools"] = operations[0]["value"]
@@ -220,10 +260,13 @@ def test_a_disk_s_removal_wipes_only_the_pool_that_it_has_emptied_and_names_the_
     monkeypatch.setattr(kube_pods, "run_pod", run_pod)
     monkeypatch.setattr(kube_remove, "until_settled", lambda *_: None)
     cluster = {"spec": {"image": {"repository": "r", "tag": "1"}}, "status": {"clusterId": CLUSTER}}
+    with pytest.raises(KubeError, match="pool p of n holds the trash of volume here, which"):
+        kube_remove.remove_disk(kube, cluster, "n", "/leaving")
+    assert item["spec"]["pools"] == [pool]
+    kube.params["destroys_trash"] = True
     kube_remove.remove_disk(kube, cluster, "n", "/leaving")
     assert wiped == [("/a", f"--destroy-pool={POOL}")]
-    trash, spared = kube.warnings
-    assert trash == "The trash in pool p of n is lost, unless it has a copy elsewhere: volume here."
+    (spared,) = kube.warnings
     assert spared.startswith("/moved of n is not wiped")
 
 

@@ -381,7 +381,7 @@ def test_a_live_disk_is_replaced_by_the_one_in_its_place(nodes):
     nodes.kubectl("delete", "pvc/example")
     (entry,) = eventually("the volume is in the trash", lambda: nodes.basalt("trash")["trash"])
     variables = {"basalt_remove_node": entry["node"].replace("node", "host"), "basalt_remove_disk": FIRST}
-    assert f"a copy elsewhere: volume {entry['name']}" in predicted(
+    assert f"holds the trash of volume {entry['name']}" in refusal(
         nodes, "remove_disk", nodes.hosts(GROWN), **variables
     )
     nodes.playbook(

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 from ansible.module_utils.testing import patch_module_args
+from ansible_collections.basalt.storage.plugins.modules import connect_access, connect_host
 
 from controller import Controller
 from loopback import Loopback
@@ -66,7 +67,13 @@ def test_a_node_gets_disks_and_loses_none_by_omission(cluster):
     grown = call(cluster, "node", name="n3", pools=[{"name": "p", "disks": [first, second]}])["node"]
     assert [disk["health"] for disk in grown["pools"][0]["disks"]] == ["Online", "Online"]
     assert "allow_removal: true" in failure(cluster, "node", **node, pools=[pool])
-    assert call(cluster, "node", name="n3", pools=[], allow_removal=True)["node"]["pools"] == []
+    call(cluster, "node", name="n3", unschedulable=False)
+    call(cluster, "volume", name="binned", size="1Mi", replicas=1, node="n3")
+    call(cluster, "volume", name="binned", state="absent")
+    emptied = {"name": "n3", "pools": [], "allow_removal": True}
+    for removal in (emptied, {"name": "n3", "state": "absent"}):
+        assert "or give discard_trash: true" in failure(cluster, "node", **removal)
+    assert call(cluster, "node", **emptied, discard_trash=True)["node"]["pools"] == []
     assert converge(cluster, "node", name="n3", state="absent")["node"] is None
 
 
@@ -77,21 +84,67 @@ def test_a_volume_grows_and_never_shrinks_or_loses_replicas_by_surprise(cluster)
     assert made["volume"]["phase"] == "Online" and made["diff"]["before"] == {}
     assert made["volume"]["replicas"] == 2, "the default gives each of the two nodes a replica"
     grown = call(cluster, "volume", name="v", size="4Mi", replicas=2)["volume"]
-    assert (grown["sizeBytes"], grown["allowedHosts"], len(grown["paths"])) == (4 << 20, [A], 2)
+    assert (grown["sizeBytes"], grown["hosts"], len(grown["paths"])) == (4 << 20, [A], 2)
     assert "never shrinks" in failure(cluster, "volume", name="v", size="2Mi")
     assert "spec.thin" in failure(cluster, "volume", name="v", thin=False)
     adding = {"name": "v", "allowed_hosts": [B], "allowed_hosts_mode": "add"}
     assert "allow_removal: true" in failure(cluster, "volume", **adding, replicas=1)
-    assert converge(cluster, "volume", **adding)["volume"]["allowedHosts"] == [A, B]
+    assert converge(cluster, "volume", **adding)["volume"]["hosts"] == [A, B]
     assert f"{B} would lose" in failure(cluster, "volume", name="v", allowed_hosts=[A])
     added = converge(cluster, "volume", **{**adding, "name": "new"}, size="1Mi")
-    assert added["volume"]["allowedHosts"] == [B]
+    assert added["volume"]["hosts"] == [B]
     removed = converge(cluster, "volume", name="v", allowed_hosts=[A], allowed_hosts_mode="remove")
-    assert removed["volume"]["allowedHosts"] == [B]
+    assert removed["volume"]["hosts"] == [B]
     assert "not deleted" in failure(cluster, "volume", name="v", state="absent", reclaim_policy="Retain")
     converge(cluster, "volume", name="v", state="absent", trash_retention="1h")
     (entry,) = call(cluster, "info", gather=["trash"], name="v")["trash"]
     assert converge(cluster, "volume", name="v", volume_id=entry["id"])["volume"]["nqn"] == grown["nqn"]
+
+
+def test_a_host_gets_in_only_with_its_key_or_from_its_address(cluster: Loopback) -> None:
+    made = converge(cluster, "volume", name="keyed", size="1Mi", allowed_hosts=[A, f"{B}@192.0.2.9"])
+    keyed, bound = made["hosts"]
+    assert made["volume"]["allowedHosts"] == [] and bound["key"] is None
+    assert len(keyed["commands"]) == len(made["volume"]["paths"]) and keyed["key"] in keyed["commands"][0]
+    file = cluster.folder / "a.dhchap"
+    file.write_text(f"host = {A}\nsecret = {keyed['key']}\n")
+    verify = ("verify", "keyed", "--size=64KiB")
+    cluster.ask(*verify, f"--dhchap={file}")
+    assert "requires authentication" in cluster.refusal(*verify, f"--host-nqn={A}")
+    cluster.refusal(*verify, f"--host-nqn={B}")
+    converge(cluster, "volume", name="keyed", allowed_hosts=[A, f"{B}@127.0.0.1"])
+    cluster.ask(*verify, f"--host-nqn={B}")
+    # This run has a login, which ends with it.
+    cluster.ask(*verify, "--check-only")
+    assert cluster.ask("volumes", "keyed")["volumes"][0]["hosts"] == [A, B]
+
+
+def test_connect_gives_the_cluster_the_key_that_the_host_has_made(
+    cluster: Loopback, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def ask(*words: str, text: str = "") -> object:
+        return cluster.ask(*words, input=text)
+
+    def changes(volume: str, key: str, allow: bool = True) -> object:
+        state = "connected" if allow else "disconnected"
+        entry = {"name": volume, "state": state, "shared": False, "mount": None}
+        params = {"nqn": A, "key": key, "addresses": ["192.0.2.9"], "volumes": [entry], "allow": allow}
+        return connect_access.converge(params, False)["changed"]
+
+    monkeypatch.setattr(connect_access, "ask", ask)
+    monkeypatch.setattr(connect_access, "CLI_CONFIG", cluster.config)
+    call(cluster, "volume", name="own", size="1Mi")
+    key = connect_host.new_key()
+    assert [changes("own", it) for it in ("", "", key, key)] == [True, False, True, False]
+    file = cluster.folder / "own.dhchap"
+    file.write_text(f"host = {A}\nsecret = {key}\n")
+    # The target confirms this change, and with it the key.
+    cluster.ask("volume", "hosts", "own", f"--allow={B}", "--wait")
+    cluster.ask("verify", "own", f"--dhchap={file}")
+    cluster.ask("volume", "hosts", "own", f"--deny={B}")
+    assert [changes("own", "", allow=False) for _ in range(2)] == [True, False]
+    call(cluster, "volume", name="own", allowed_hosts=[f"{A}@anywhere"])
+    assert not changes("own", key)
 
 
 def test_a_volume_gains_checksums_and_keeps_them(cluster):

@@ -21,8 +21,7 @@ printf '%s\\n' 'control = ["{address}:7440"]' 'tls-ca = "/etc/basalt/tls/cli/ca.
     'tls-cert = "/etc/basalt/tls/cli/tls.crt"' 'tls-key = "/etc/basalt/tls/cli/tls.key"' >/etc/basalt/cli.toml
 systemctl enable --now basalt-control basalt-node
 kubectl-basalt create node a --address {address} --disk {disk} --wait --deadline-s 120
-kubectl-basalt create volume data --size 4Mi --wait \\
-    --allow-host nqn.2026-01.storage.basalt:host:kubectl-basalt
+kubectl-basalt create volume data --size 4Mi --wait
 kubectl-basalt verify data --size 1MiB --overwrite
 """
 UNITS = "basalt-control.service basalt-node.service"

@@ -28,6 +28,7 @@ for number in range(max(0, count - 2048), count):
     check(number)
 open("/run/verified", "w").close()
 """
+HOST = "nqn.2014-08.org.example:host"
 PATHS = """cd /sys/class/nvme; for c in nvme*; do [ "$(cat $c/transport)" != tcp ] ||
 echo $(sed 's/,.*//; s/.*=//' $c/address) $(cat $c/state $c/ctrl_loss_tmo $c/kato); done 2>/dev/null | sort"""
 
@@ -51,6 +52,10 @@ def connect(cluster, host, nodes):
     data, raw = {"name": "data", "mount": "/srv/my data"}, {"name": "raw"}
     cluster.ask("create", "volume", "data", "--size=32Mi", "--thin", "--wait")
     cluster.fill("raw", "--replicas=1")
+    # The previous release admits hosts only by name. Such a host keeps its volumes.
+    host.run(f"mkdir -p /etc/nvme && echo {HOST} >/etc/nvme/hostnqn")
+    for name in ("data", "raw"):
+        cluster.ask("change", "volume", name, f"--allow-host={HOST}")
     cluster.groups["basalt_clients"] = [host]
     cluster.variables["basalt_connect_timeout"] = 600
     assert cluster.play("connect", "--check", basalt_volumes=[data]).changed > 0
@@ -77,7 +82,7 @@ def connect(cluster, host, nodes):
 def disconnect(cluster, host):
     cluster.play("connect", basalt_volumes=[{"name": "data", "state": "disconnected"}])
     assert host.run(PATHS) == ""
-    assert cluster.ask("volumes", "data")["volumes"][0]["allowedHosts"] == []
+    assert cluster.ask("volumes", "data")["volumes"][0]["hosts"] == []
 
 
 def test_a_host_writes_through_an_upgrade_and_a_rolling_reboot(lab):
@@ -116,6 +121,13 @@ def test_a_host_writes_through_an_upgrade_and_a_rolling_reboot(lab):
         "the writer ends", lambda: host.run("systemctl is-active writer", check=False) != "active\n", 600
     )
     assert host.run("ls /run/verified || journalctl -u writer") == "/run/verified\n"
+    disconnect(cluster, host)
+
+    cluster.play("connect", basalt_volumes=[{"name": "data", "mount": "/srv/my data"}])
+    (volume,) = cluster.ask("volumes", "data")["volumes"]
+    assert (volume["allowedHosts"], volume["hosts"]) == ([], [HOST])
+    assert host.run("cat /sys/class/nvme/*/dhchap_secret | grep -c DHHC-1") == "3\n"
+    assert host.run("cat '/srv/my data/note'") == "kept\n"
     disconnect(cluster, host)
 
 

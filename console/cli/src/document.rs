@@ -62,6 +62,9 @@ pub(crate) fn volume(volume: &Volume) -> Value {
         "revision": volume.modified,
     });
     // More fields above would exceed the macro's recursion limit.
+    let with_secret = volume.attachments.secrets.values().map(|secret| secret.host.as_str());
+    let named = spec.allowed_hosts.0.iter().map(|host| host.as_str());
+    document["hosts"] = json!(std::collections::BTreeSet::from_iter(named.chain(with_secret)));
     document["limits"] = limits(&spec.limits);
     document["checksums"] = json!(spec.has_checksums());
     document["writeCache"] = json!(if spec.unsafe_write_cache { "Unsafe" } else { "WriteThrough" });

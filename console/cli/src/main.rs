@@ -3,6 +3,7 @@
 //! The program sends requests to the control plane and I/O to volumes; all decisions are the control plane's.
 //! Begin with [`Command`].
 
+mod access;
 mod adopt;
 mod backup;
 mod bundle;
@@ -236,14 +237,8 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::SupportBundle(bundle) => runtime.block_on(bundle::run(&settings, bundle, format)).map(done),
         Command::Recover(recover) => runtime.block_on(recover::run(&settings, &recover, format)).map(done),
         Command::Pool(pool) => Ok(runtime.block_on(offline::pool::run(&settings, &pool, format))),
-        Command::Perf(perf) => {
-            let target = runtime.block_on(host::target(&perf.target, &settings))?;
-            host::perf(&perf, &target, format)
-        }
-        Command::Verify(verify) => {
-            let target = runtime.block_on(host::target(&verify.target, &settings))?;
-            host::verify(&verify, &target, format)
-        }
+        Command::Perf(perf) => runtime.block_on(host::perf(&settings, perf, format)),
+        Command::Verify(verify) => runtime.block_on(host::verify(&settings, verify, format)),
         command => runtime.block_on(run_connected(&settings, command, format)).map(done),
     }
 }

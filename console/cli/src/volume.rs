@@ -14,7 +14,7 @@ use crate::output::{Format, bytes, print_json, print_line};
 use crate::settings::Settings;
 use crate::space::Space;
 use crate::wait::{self, Poll, WaitArguments};
-use crate::{cluster, document, integrity};
+use crate::{access, cluster, document, integrity};
 
 // Flags of a command that always waits for a new target.
 #[derive(Debug, clap::Args)]
@@ -39,6 +39,8 @@ pub(crate) enum VolumeCommand {
         /// The volume, or its claim as NAMESPACE/CLAIM
         name: Option<String>,
     },
+    /// List the hosts of a volume, give one a key, or take its access away
+    Hosts(access::HostsArguments),
     /// Move the target to another in-sync replica, and wait until it serves
     Move {
         /// The volume, or its claim as NAMESPACE/CLAIM
@@ -89,6 +91,10 @@ pub(crate) async fn run(
         VolumeCommand::Move { name: None, .. } => list("move").await,
         VolumeCommand::Scrub { name: None, .. } => list("scrub").await,
         VolumeCommand::Recover { name: None, .. } => list("recover").await,
+        VolumeCommand::Hosts(mut asked) => match asked.name.take() {
+            Some(name) => access::run(client, settings, &resolve(name).await?.0, asked, format).await,
+            None => list("hosts").await,
+        },
         VolumeCommand::Show { name: Some(name) } => {
             let (name, claims) = resolve(name).await?;
             let volume = cluster::volume_or_show_object(client, settings, &name, format).await?;

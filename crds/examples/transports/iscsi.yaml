@@ -6,4 +6,3 @@ metadata:
 spec:
   size: 256Mi
   transport: iscsi
-  allowedHosts: ["iqn.1993-08.org.debian:01:5f0c1a52"]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use basalt_crds::Volume;
-use basalt_host_secret::Host;
+use basalt_host_secret::{ADDRESSES_KEY, Host, SECRET_TYPE};
 use basalt_identity::sealing::SealingKey;
 use basalt_model::{FeatureLevel, HostSecret, Login};
 use basalt_plan::Proofs;
@@ -25,8 +25,6 @@ use tokio::time::{sleep, timeout};
 use crate::install::objects::OWNER;
 use crate::keys::random;
 
-/// Type of a host's Secret. No other Secret is ever sent to nodes.
-const HOST_TYPE: &str = "basalt.storage/host";
 /// Name of the Secret with the sealing key, and of its entry.
 const SEALING_SECRET: &str = "basalt-sealing-key";
 const SEALING_ENTRY: &str = "key";
@@ -87,7 +85,8 @@ impl ProofReader {
                 ..Proofs::default()
             };
         }
-        let secrets = join_all(object.spec.host_secrets.iter().map(|name| self.host_secret(name))).await;
+        let secrets =
+            join_all(object.spec.host_secrets.iter().map(|name| self.host_secret(name, level))).await;
         let logins = object.spec.attachments.iter().filter_map(|attachment| {
             let announced = object.spec.logins.get(&attachment.node)?;
             let stored = present.and_then(|present| present.attachments.logins.get(&attachment.host_nqn));
@@ -110,7 +109,7 @@ impl ProofReader {
     pub(crate) async fn watch(&self, volumes: &Cache<Volume>, triggers: &mpsc::Sender<ObjectRef<Volume>>) {
         let api =
             Api::<PartialObjectMeta<Secret>>::namespaced(self.api.clone().into_client(), &self.namespace);
-        let config = watcher::Config::default().fields(&format!("type={HOST_TYPE}"));
+        let config = watcher::Config::default().fields(&format!("type={SECRET_TYPE}"));
         let (mut changes, mut is_told) = (pin!(watcher(api, config).touched_objects()), false);
         while let Some(change) = changes.next().await {
             let name = match change {
@@ -131,20 +130,24 @@ impl ProofReader {
         }
     }
 
-    async fn host_secret(&self, name: &str) -> Result<HostSecret, String> {
+    async fn host_secret(&self, name: &str, level: FeatureLevel) -> Result<HostSecret, String> {
         let secret = match timeout(REQUEST_TIMEOUT, self.api.get_opt(name)).await {
             Ok(Ok(Some(secret))) => secret,
             Ok(Ok(None)) => return Err(format!("it is missing in the namespace {}", self.namespace)),
             Ok(Err(kube::Error::Api(status))) => return Err(status.message),
             Ok(Err(_)) | Err(_) => return Err("the apiserver does not answer".to_owned()),
         };
-        parse(secret)
+        let (secret, needed) = (parse(secret)?, FeatureLevel::RELEASE_0_4);
+        if secret.files.contains_key(ADDRESSES_KEY) && level < needed {
+            return Err(format!("addresses need feature level {needed}, and the cluster has {level}"));
+        }
+        Ok(secret)
     }
 }
 
 fn parse(secret: Secret) -> Result<HostSecret, String> {
-    if secret.type_.as_deref() != Some(HOST_TYPE) {
-        return Err(format!("it has another type: name a Secret that was created with --type={HOST_TYPE}"));
+    if secret.type_.as_deref() != Some(SECRET_TYPE) {
+        return Err(format!("it has another type: name a Secret that was created with --type={SECRET_TYPE}"));
     }
     let version = [secret.uid(), secret.resource_version()].map(Option::unwrap_or_default).join("/");
     // Line ends are unified here, so that daemons of every release can read the texts.
@@ -192,12 +195,12 @@ mod tests {
             parse(serde_json::from_value(json!({"metadata": metadata, "type": kind, "data": data})).unwrap())
         };
         let chap = b"user\ntwelve bytes\n";
-        assert_eq!(read(HOST_TYPE, chap.into()).unwrap().version, "u/7");
+        assert_eq!(read(SECRET_TYPE, chap.into()).unwrap().version, "u/7");
         for saved in ["user\rtwelve bytes\r", "\u{feff}user\r\ntwelve bytes\r\n"] {
-            assert_eq!(read(HOST_TYPE, saved.into()).unwrap().files["chap"].as_bytes(), chap);
+            assert_eq!(read(SECRET_TYPE, saved.into()).unwrap().files["chap"].as_bytes(), chap);
         }
         assert!(read("Opaque", chap.into()).unwrap_err().contains("--type="));
-        assert!(read(HOST_TYPE, vec![0xff]).unwrap_err().contains("UTF-8"));
-        assert!(read(HOST_TYPE, [&chap[..], &[b'\n'; 4096]].concat()).unwrap_err().contains("4096 bytes"));
+        assert!(read(SECRET_TYPE, vec![0xff]).unwrap_err().contains("UTF-8"));
+        assert!(read(SECRET_TYPE, [&chap[..], &[b'\n'; 4096]].concat()).unwrap_err().contains("4096 bytes"));
     }
 }

@@ -308,6 +308,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "crds",
             "crypt",
             "dma",
+            "host-secret",
             "identity",
             "input",
             "install",

@@ -12,6 +12,7 @@ use super::catalogue::{Catalogue, document, title, warn_of_holes};
 use super::claim::{Claim, ClaimArguments};
 use super::objects::{Objects, connect, fresh_name, is_ready, name_of, state, text};
 use super::{report, target};
+use crate::access::{ALLOW_HELP, Admission, Change, Outcome};
 use crate::kubernetes::Kubernetes;
 use crate::output::{Format, parse_bytes, print_warning};
 use crate::settings::Settings;
@@ -42,9 +43,8 @@ pub(crate) struct RestoreArguments {
     /// Reserve all space of the volume
     #[arg(long)]
     thick: bool,
-    /// NQN of a host that may connect, or "*"; can be repeated
-    #[arg(long, value_name = "NAME", conflicts_with = "claim")]
-    allow_host: Vec<String>,
+    #[arg(long, value_name = "HOST", conflicts_with = "claim", help = ALLOW_HELP)]
+    allow_host: Vec<Admission>,
     #[command(flatten)]
     claim: ClaimArguments,
     #[command(flatten)]
@@ -74,7 +74,13 @@ pub(super) async fn restore(
     let target = target::find(settings, asked.target.as_deref()).await?;
     check_level(settings).await?;
     let backup = find(settings, &target, &asked.backup).await?;
+    let (client, change) = (settings.client().await?, Change::new(asked.allow_host.clone(), Vec::new())?);
+    if let Some(name) = &asked.volume {
+        change.foretell(&client, name, false).await?;
+    }
     let name = &asked.create(&kubernetes, &target, &backup, false).await?;
+    let mut hosts =
+        if change.is_empty() { None } else { Some(change.apply(&client, settings, name, false).await?) };
     let volumes = Objects::of::<Volume>(&kubernetes);
     let is_done = if asked.standby { has_data } else { is_ready };
     asked
@@ -91,7 +97,15 @@ pub(super) async fn restore(
     };
     let mut result = result(&volumes.require(name).await?, &asked.claim);
     result["backup"] = document(&backup);
-    report(format, &result, &words)
+    if let Some(hosts) = &mut hosts {
+        if asked.wait.is_asked() && !asked.standby {
+            hosts.settle(&client, WaitArguments::default()).await?;
+        }
+        result["hosts"] = hosts.document();
+    }
+    report(format, &result, &words)?;
+    hosts.iter().filter(|_| format == Format::Table).for_each(Outcome::print);
+    Ok(())
 }
 
 /// Promotes a standby, and creates its claim. A repetition finishes what is left.
@@ -219,7 +233,7 @@ impl RestoreArguments {
         let id = if self.standby { backup.id.history.to_string() } else { backup.id.to_string() };
         let mut spec = json!({
             "size": format_bytes(size), "thin": true, "encrypted": backup.key.is_some(),
-            "allowedHosts": self.allow_host,
+            "allowedHosts": Admission::names(&self.allow_host),
             "restore": {"target": target_name, "backupId": id, "standby": self.standby},
         });
         if let Some(claim) = claim {

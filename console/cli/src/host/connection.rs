@@ -6,9 +6,9 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use basalt_model::VolumeState;
+use basalt_model::{Volume, VolumeState};
 use basalt_nvme_wire::Status;
-use basalt_nvmf_auth::{AuthError, HostFile, psk::PskFile};
+use basalt_nvmf_auth::{AuthError, Credentials, HostFile, psk::PskFile};
 use basalt_nvmf_host::{BringupError, HostOptions, HostTransport, Route};
 use basalt_nvmf_rdma::RdmaError;
 use basalt_nvmf_tcp::host::{
@@ -19,6 +19,9 @@ use basalt_nvmf_transport::{Endpoint, HostId, Nqn, TransportKind};
 use basalt_reactor::Polling;
 
 use crate::{claims, cluster, settings::Settings};
+
+/// NQN of this host at a target that asks for no login.
+const HOST_NQN: &str = "nqn.2026-01.storage.basalt:host:kubectl-basalt";
 
 /// Volume to use, and the identity of this host.
 #[derive(Debug, clap::Args)]
@@ -33,9 +36,9 @@ pub(crate) struct TargetArguments {
     /// The volume's NQN, with --address
     #[arg(long, requires = "address")]
     nqn: Option<String>,
-    /// The NQN of this host; the volume must allow it
-    #[arg(long, default_value = "nqn.2026-01.storage.basalt:host:kubectl-basalt")]
-    host_nqn: String,
+    /// The NQN of this host, which the volume must allow [default: a login for this run]
+    #[arg(long)]
+    host_nqn: Option<String>,
     /// File with the NQN and the DH-HMAC-CHAP secrets of this host, for a target that asks for them
     #[arg(long, value_name = "FILE", conflicts_with = "host_nqn")]
     dhchap: Option<PathBuf>,
@@ -61,11 +64,24 @@ pub(crate) struct Target {
     pub(super) name: String,
     /// Settings with at least one path. A single one is not reconnected.
     pub(super) options: MultipathOptions,
+    /// The volume, if this program needs a login for it.
+    pub(super) unadmitted: Option<Box<Volume>>,
+}
+
+impl Target {
+    /// Makes this host use a name and its DH-HMAC-CHAP key.
+    pub(super) fn log_in(&mut self, host: &str, key: &str) -> anyhow::Result<()> {
+        self.options.host.host = Nqn::new(host)?;
+        self.options.host.credentials = Some(Arc::new(Credentials::new(key.parse()?)));
+        Ok(())
+    }
 }
 
 /// Finds the volume, asking the control plane when it was named.
 pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> anyhow::Result<Target> {
-    let (name, paths, nqn) = match (&arguments.volume, &arguments.nqn) {
+    let has_identity =
+        arguments.host_nqn.is_some() || arguments.dhchap.is_some() || arguments.tls_psk.is_some();
+    let (name, paths, nqn, unadmitted) = match (&arguments.volume, &arguments.nqn) {
         (Some(name), ..) => {
             let volume =
                 cluster::volume(&settings.client().await?, &claims::resolve(settings, name).await?).await?;
@@ -77,14 +93,15 @@ pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> 
             if paths.is_empty() {
                 bail!("volume {name} is {} and has no path yet", cluster::phase(&volume.state));
             }
-            (name.clone(), paths, volume.identity.nqn)
+            let is_admitted = has_identity || volume.spec.allowed_hosts.allows(&HOST_NQN.parse()?);
+            (name.clone(), paths, volume.identity.nqn.clone(), (!is_admitted).then(|| Box::new(volume)))
         }
-        (None, Some(nqn)) => (nqn.clone(), arguments.address.clone(), nqn.clone()),
+        (None, Some(nqn)) => (nqn.clone(), arguments.address.clone(), nqn.clone(), None),
         (None, ..) => bail!("name a volume, or give --address and --nqn"),
     };
     let mut host = HostOptions::new(
         Nqn::new(&nqn)?,
-        Nqn::new(&arguments.host_nqn)?,
+        Nqn::new(arguments.host_nqn.as_deref().unwrap_or(HOST_NQN))?,
         HostId(*uuid::Uuid::new_v4().as_bytes()),
     );
     if let Some(path) = &arguments.dhchap {
@@ -116,6 +133,7 @@ pub(crate) async fn target(arguments: &TargetArguments, settings: &Settings) -> 
         routes(&paths, only, basalt_nvmf_rdma::host_transport).with_context(|| format!("volume {name}"))?;
     Ok(Target {
         name,
+        unadmitted,
         options: MultipathOptions { paths, digests, ..MultipathOptions::new(host, Vec::new()) },
     })
 }
@@ -199,9 +217,8 @@ fn with_advice(error: BlockingError, target: &Target) -> anyhow::Error {
             if refusal.status.bare() == Status::CONNECT_INVALID_HOST =>
         {
             anyhow::anyhow!(
-                "{subject} does not allow host {}: list its Secret in spec.hostSecrets of the Volume and give its \
-                 file with --dhchap or --tls-psk; for a host without a secret, add it to spec.allowedHosts, or name a \
-                 listed one with --host-nqn",
+                "{subject} does not allow host {}: name only the volume, which gives this run a login; or name an \
+                 allowed host with --host-nqn, or give its file with --dhchap or --tls-psk",
                 target.options.host.host
             )
         }

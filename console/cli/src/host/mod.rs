@@ -1,6 +1,7 @@
 //! `perf` and `verify`: connect to a volume as an NVMe host, and benchmark it or check its data.
 
 mod connection;
+mod login;
 mod report;
 
 use std::{process::ExitCode, time::Duration};
@@ -9,9 +10,8 @@ use anyhow::{Context, bail};
 use basalt_nvmf_host::{ControllerFacts, NamespaceFacts};
 use basalt_nvmf_tcp::host::{Load, Work, blocking::Session, pattern};
 
-pub(crate) use connection::target;
-
 use crate::output::{Format, bytes, parse_bytes, print_line};
+use crate::settings::Settings;
 use connection::{Target, TargetArguments, connect, run};
 use report::{bar, failures, show};
 
@@ -27,7 +27,7 @@ const HOLDS_DATA: u8 = 3;
 #[derive(Debug, clap::Args)]
 pub(crate) struct PerfArguments {
     #[command(flatten)]
-    pub(crate) target: TargetArguments,
+    target: TargetArguments,
     /// Percentage of reads; the other commands are writes
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u8).range(0..=100))]
     read_percent: u8,
@@ -51,7 +51,7 @@ pub(crate) struct PerfArguments {
 #[derive(Debug, clap::Args)]
 pub(crate) struct VerifyArguments {
     #[command(flatten)]
-    pub(crate) target: TargetArguments,
+    target: TargetArguments,
     /// Size of the region, from the start of the volume [default: 64MiB, or all of a smaller volume]
     #[arg(long, value_parser = parse_bytes)]
     size: Option<u64>,
@@ -70,11 +70,50 @@ pub(crate) struct VerifyArguments {
 }
 
 /// Benchmarks a volume.
-pub(crate) fn perf(arguments: &PerfArguments, target: &Target, format: Format) -> anyhow::Result<ExitCode> {
+pub(crate) async fn perf(
+    settings: &Settings,
+    arguments: PerfArguments,
+    format: Format,
+) -> anyhow::Result<ExitCode> {
+    let target = connection::target(&arguments.target, settings).await?;
     // Scanning a whole volume for data would take too long, so writes always need `--overwrite`.
     if arguments.read_percent < 100 && !arguments.overwrite {
-        return Ok(refuse_to_overwrite(target, "may hold data"));
+        return Ok(refuse_to_overwrite(&target, "may hold data"));
     }
+    admitted(settings, target, move |target| measure(&arguments, target, format)).await
+}
+
+/// Writes a pattern and reads it back.
+pub(crate) async fn verify(
+    settings: &Settings,
+    arguments: VerifyArguments,
+    format: Format,
+) -> anyhow::Result<ExitCode> {
+    let target = connection::target(&arguments.target, settings).await?;
+    // Zeroes may be the data of a pod or a virtual machine.
+    let is_attached =
+        target.unadmitted.as_ref().is_some_and(|volume| volume.attachments.all().next().is_some());
+    if is_attached && !arguments.check_only && !arguments.overwrite {
+        return Ok(refuse_to_overwrite(&target, "is attached to a node"));
+    }
+    admitted(settings, target, move |target| check_pattern(&arguments, target, format)).await
+}
+
+/// Runs `work`, with a login if the volume does not admit this program otherwise.
+async fn admitted(
+    settings: &Settings,
+    mut target: Target,
+    work: impl FnOnce(&Target) -> anyhow::Result<ExitCode> + Send + 'static,
+) -> anyhow::Result<ExitCode> {
+    match target.unadmitted.take() {
+        Some(volume) => {
+            login::run(&settings.client().await?, settings, volume.name.as_str(), target, work).await
+        }
+        None => work(&target),
+    }
+}
+
+fn measure(arguments: &PerfArguments, target: &Target, format: Format) -> anyhow::Result<ExitCode> {
     let session = connect(target)?;
     let note = development_note(session.facts());
     session.disconnect()?;
@@ -98,11 +137,7 @@ pub(crate) fn perf(arguments: &PerfArguments, target: &Target, format: Format) -
 }
 
 /// Writes a pattern and reads it back, on a separate connection for each pass.
-pub(crate) fn verify(
-    arguments: &VerifyArguments,
-    target: &Target,
-    format: Format,
-) -> anyhow::Result<ExitCode> {
+fn check_pattern(arguments: &VerifyArguments, target: &Target, format: Format) -> anyhow::Result<ExitCode> {
     let writes = !arguments.check_only;
     let session = connect(target)?;
     let size = region(&session, target, arguments.size)?;

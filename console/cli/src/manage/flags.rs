@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::manifest::{self, merge, merge_with_zone, present};
 use super::{Edit, Kind, Options, Request, files};
+use crate::access::{ALLOW_HELP, Admission};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -24,6 +25,8 @@ pub(crate) enum Command {
         /// Allow the removal of pools, disks and replicas
         #[arg(long)]
         allow_removal: bool,
+        #[command(flatten)]
+        trash: TrashFlag,
         #[command(flatten)]
         options: Options,
     },
@@ -83,13 +86,15 @@ pub(crate) enum Change {
         /// Remove an empty pool
         #[arg(long, value_name = "POOL")]
         remove_pool: Vec<String>,
+        #[command(flatten)]
+        trash: TrashFlag,
     },
     /// Grow a volume, or change its replicas or hosts
     Volume {
         #[command(flatten)]
         flags: VolumeFlags,
         /// Take a host's access away
-        #[arg(long, value_name = "NQN")]
+        #[arg(long, value_name = "HOST")]
         deny_host: Vec<String>,
     },
 }
@@ -97,7 +102,12 @@ pub(crate) enum Change {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Delete {
     /// Remove a node that holds no data
-    Node(DeleteFlags),
+    Node {
+        #[command(flatten)]
+        flags: DeleteFlags,
+        #[command(flatten)]
+        trash: TrashFlag,
+    },
     /// Move a volume to the trash; with the reclaim policy Retain, release it
     Volume {
         #[command(flatten)]
@@ -149,9 +159,8 @@ pub(crate) struct VolumeFlags {
     /// Number of replicas, from 1 to 3; a new volume has 3, or as many as there are storage nodes
     #[arg(long, value_name = "COUNT")]
     replicas: Option<u8>,
-    /// Let a host connect, by its NQN or iSCSI name; repeat it for more
-    #[arg(long, value_name = "NQN")]
-    allow_host: Vec<String>,
+    #[arg(long, value_name = "HOST", help = ALLOW_HELP)]
+    allow_host: Vec<Admission>,
     /// Refuse writes
     #[arg(long, value_name = "BOOL")]
     read_only: Option<bool>,
@@ -185,6 +194,13 @@ pub(crate) struct DeleteFlags {
     options: Options,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct TrashFlag {
+    /// Give up the deleted volumes and snapshots in the pools that are removed
+    #[arg(long)]
+    discard_trash: bool,
+}
+
 /// Meaning of a command.
 pub(super) enum Wish {
     Put(Vec<Request>),
@@ -200,21 +216,42 @@ pub(super) struct Deletion {
 }
 
 impl Command {
+    /// Returns true if pools may be removed with their trash.
+    pub(super) fn discards_trash(&self) -> bool {
+        match self {
+            Self::Apply { trash, .. }
+            | Self::Change(Change::Node { trash, .. })
+            | Self::Delete(Delete::Node { trash, .. }) => trash.discard_trash,
+            _ => false,
+        }
+    }
+
+    /// Returns the hosts that the command's volume gains, and those that it loses.
+    pub(super) fn hosts(&self) -> (Vec<Admission>, Vec<String>) {
+        match self {
+            Self::Create(Create::Volume { flags, .. }) => (flags.allow_host.clone(), Vec::new()),
+            Self::Change(Change::Volume { flags, deny_host }) => {
+                (flags.allow_host.clone(), deny_host.clone())
+            }
+            _ => Default::default(),
+        }
+    }
+
     pub(super) fn into_wish(self) -> anyhow::Result<(Wish, Options)> {
         Ok(match self {
-            Self::Apply { filename, recursive, allow_removal, options } => {
+            Self::Apply { filename, recursive, allow_removal, options, .. } => {
                 (Wish::Put(files::read(&filename, recursive, allow_removal)?), options)
             }
             Self::Create(Create::Node(flags)) => flags.into_wish(false, Vec::new(), Vec::new()),
-            Self::Change(Change::Node { flags, remove_disk, remove_pool }) => {
+            Self::Change(Change::Node { flags, remove_disk, remove_pool, .. }) => {
                 flags.into_wish(true, remove_disk, remove_pool)
             }
             Self::Create(Create::Volume { flags, thin, from_snapshot, adopt }) => {
                 let source = from_snapshot.map(|snapshot| json!({ "snapshot": snapshot }));
                 let fixed = json!({ "thin": thin.then_some(true), "source": source, "volumeId": adopt });
-                flags.into_wish(false, present(fixed), Vec::new())
+                flags.into_wish(false, present(fixed))
             }
-            Self::Change(Change::Volume { flags, deny_host }) => flags.into_wish(true, json!({}), deny_host),
+            Self::Change(Change::Volume { flags, .. }) => flags.into_wish(true, json!({})),
             Self::Create(Create::Snapshot { name, volume, adopt, options }) => {
                 let edit = Box::new(move |spec: &mut Value| {
                     merge(spec, &json!({ "volume": volume, "snapshotId": adopt }));
@@ -222,7 +259,7 @@ impl Command {
                 });
                 (put(Kind::Snapshot, name, false, edit), options)
             }
-            Self::Delete(Delete::Node(flags)) => flags.into_wish(Kind::Node, None),
+            Self::Delete(Delete::Node { flags, .. }) => flags.into_wish(Kind::Node, None),
             Self::Delete(Delete::Volume { flags, retention }) => flags.into_wish(Kind::Volume, retention),
             Self::Delete(Delete::Snapshot(flags)) => flags.into_wish(Kind::Snapshot, None),
         })
@@ -307,8 +344,8 @@ fn add_disks(pools: &mut Vec<Value>, name: Option<&str>, disks: &[String]) -> an
 }
 
 impl VolumeFlags {
-    fn into_wish(self, exists: bool, fixed: Value, denied: Vec<String>) -> (Wish, Options) {
-        let Self { name, size, replicas, allow_host, read_only, transport, spec: fields, options, .. } = self;
+    fn into_wish(self, exists: bool, fixed: Value) -> (Wish, Options) {
+        let Self { name, size, replicas, read_only, transport, spec: fields, options, .. } = self;
         let flags = present(json!({
             "size": size,
             "replicas": replicas,
@@ -319,19 +356,7 @@ impl VolumeFlags {
             "writeCache": self.write_cache,
         }));
         let edit = Box::new(move |spec: &mut Value| {
-            let mut hosts = list(&spec["allowedHosts"]);
-            for host in &denied {
-                // A mistyped name must not look like a host that was cut off.
-                let index = hosts.iter().position(|allowed| allowed == host);
-                hosts.remove(
-                    index.with_context(|| format!("{host} is not among its hosts, {}", json!(hosts)))?,
-                );
-            }
-            spec["allowedHosts"] = hosts.into();
             fields.iter().chain([&fixed, &flags]).for_each(|patch| merge(spec, patch));
-            if !allow_host.is_empty() {
-                spec["allowedHosts"] = extended(list(&spec["allowedHosts"]), &allow_host);
-            }
             Ok(())
         });
         (put(Kind::Volume, name, exists, edit), options)

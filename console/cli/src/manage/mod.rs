@@ -7,6 +7,7 @@
 
 mod files;
 mod flags;
+mod hosts;
 mod manifest;
 mod node;
 mod snapshot;
@@ -22,6 +23,8 @@ use basalt_model::{Node, ObjectUid};
 use serde_json::{Value, json};
 
 pub(crate) use self::flags::Command;
+pub(crate) use self::volume::naming;
+use crate::access::Change;
 use crate::document;
 use crate::output::{Format, print_json, print_line};
 use crate::settings::Settings;
@@ -167,8 +170,14 @@ impl Step {
 
 /// Carries out one of the commands.
 pub(crate) async fn run(settings: &Settings, command: Command, format: Format) -> anyhow::Result<()> {
+    let (discards_trash, (allowed, denied)) = (command.discards_trash(), command.hosts());
     let (wish, options) = command.into_wish()?;
     let (client, _) = standalone(settings, MANAGED).await?;
+    let change = Change::new(allowed, denied)?;
+    let mut hosts = hosts::Hosts { client: &client, settings, options, format, change, outcome: None };
+    if let flags::Wish::Put(requests) = &wish {
+        hosts.before_planning(requests).await?;
+    }
     let mut turn = match &wish {
         flags::Wish::Put(requests) if matches!(requests[..], [Request { kind: Kind::Volume, .. }]) => {
             settings.take_turn()?
@@ -179,6 +188,12 @@ pub(crate) async fn run(settings: &Settings, command: Command, format: Format) -
         flags::Wish::Put(requests) => plan(&client, requests).await?,
         flags::Wish::Delete(deletion) => vec![plan_deletion(&client, &deletion).await?],
     };
+    for step in &steps {
+        if let (Work::Node(work), false) = (&step.work, discards_trash) {
+            work.check_trash(&client).await.with_context(|| format!("node {}", step.name))?;
+        }
+    }
+    hosts.check(&steps).await?;
     let sources = BTreeSet::from_iter(steps.iter().filter_map(Step::source));
     for step in &steps {
         if !options.dry_run {
@@ -186,19 +201,22 @@ pub(crate) async fn run(settings: &Settings, command: Command, format: Format) -
             let wait = options.wait.or(is_source && step.action() == Action::Created);
             let done = match &step.work {
                 Work::Nothing => Ok(()),
-                Work::Node(work) => work.run(&client, wait).await,
+                Work::Node(work) => work.run(&client, wait, discards_trash).await,
                 Work::Volume(work) => work.run(&client, wait, turn.take()).await,
                 Work::Snapshot(work) => work.run(&client, wait).await,
             };
             done.with_context(|| format!("{} {}", step.kind.noun(), step.name))?;
         }
-        if format == Format::Table {
+        if format == Format::Table && (hosts.change.is_empty() || step.action() != Action::Unchanged) {
             print_line(&step.words(options.dry_run));
         }
     }
+    drop(turn);
+    hosts.after(&steps).await?;
     if format == Format::Json {
-        let changed = steps.iter().any(|step| step.action() != Action::Unchanged);
-        let results = results(&client, &steps).await?;
+        let mut results = results(&client, &steps).await?;
+        results.iter_mut().for_each(|result| hosts.add_to(result));
+        let changed = results.iter().any(|result| result["action"] != Action::Unchanged.word());
         print_json(&json!({ "changed": changed, "dryRun": options.dry_run, "results": results }))?;
     }
     Ok(())

@@ -29,8 +29,8 @@ const CONFIRMATION_MAX: RunningTime = RunningTime(60_000);
 pub(super) struct Work {
     name: NodeName,
     mutation: Option<Mutation>,
-    /// True if the change removes pools.
-    removes: bool,
+    /// Pools that the change removes.
+    removed: Vec<PoolName>,
 }
 
 pub(super) async fn plan(client: &Client, request: &Request) -> anyhow::Result<Step> {
@@ -42,10 +42,10 @@ pub(super) async fn plan(client: &Client, request: &Request) -> anyhow::Result<S
     let pools = before.iter().flat_map(|before| before.pools.keys());
     let removed: Vec<_> = pools.filter(|pool| !spec.pools.contains_key(*pool)).collect();
     check_empty(client, &name, &removed).await?;
-    let (removes, after) = (!removed.is_empty(), document(&spec));
+    let (removed, after) = (Vec::from_iter(removed.into_iter().cloned()), document(&spec));
     let mutation =
         (before.as_ref() != Some(&spec)).then(|| Mutation::PutNode { name: name.clone(), uid: None, spec });
-    let (before, work) = (before.as_ref().map_or(Value::Null, document), Work { name, mutation, removes });
+    let (before, work) = (before.as_ref().map_or(Value::Null, document), Work { name, mutation, removed });
     Ok(Step { kind: request.kind, name: request.name.clone(), before, after, work: super::Work::Node(work) })
 }
 
@@ -80,7 +80,9 @@ pub(super) async fn plan_deletion(
     check_unowned(node.uid.as_ref())?;
     check_empty(client, &name, &Vec::from_iter(node.spec.pools.keys())).await?;
     let mutation = Some(Mutation::DeleteNode { name: name.clone(), uid: None });
-    Ok(Some((document(&node.spec), super::Work::Node(Work { name, mutation, removes: true }))))
+    let removed = Vec::from_iter(node.spec.pools.keys().cloned());
+    let work = Work { name, mutation, removed };
+    Ok(Some((document(&node.spec), super::Work::Node(work))))
 }
 
 /// Refuses pools that hold data. The control plane does so too, but not in a dry run.
@@ -156,15 +158,44 @@ pub(super) fn document(spec: &NodeSpec) -> Value {
 }
 
 impl Work {
-    pub(super) async fn run(&self, client: &Client, wait: WaitArguments) -> anyhow::Result<()> {
+    /// Refuses to remove a pool from which deleted data can be restored. A drain does not move that.
+    pub(super) async fn check_trash(&self, client: &Client) -> anyhow::Result<()> {
+        if self.removed.is_empty() {
+            return Ok(());
+        }
+        let mut trash = client.trash().all().await?.items;
+        trash.retain(|it| {
+            !it.purging && it.placement.node == self.name && self.removed.contains(&it.placement.pool)
+        });
+        let Some(first) = trash.first() else { return Ok(()) };
+        bail!(
+            "pool {} holds the trash of {}, which would be lost: restore or purge what `kubectl basalt trash` \
+             lists for this node, or give --discard-trash",
+            first.placement.pool,
+            first.name
+        )
+    }
+
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        wait: WaitArguments,
+        discards_trash: bool,
+    ) -> anyhow::Result<()> {
         match &self.mutation {
-            Some(mutation) if self.removes && wait.is_asked() => {
-                let send = async || match client.change_once(mutation).await {
-                    Ok(_) => Ok(Poll::Done(())),
-                    Err(error) if error.reason() == Some(Reason::Precondition) => {
-                        Ok(Poll::Left(error.to_string()))
+            Some(mutation) if !self.removed.is_empty() && wait.is_asked() => {
+                let send = async || {
+                    // A deletion that this waits for ends in the trash.
+                    if !discards_trash {
+                        self.check_trash(client).await?;
                     }
-                    Err(error) => Err(error.into()),
+                    match client.change_once(mutation).await {
+                        Ok(_) => Ok(Poll::Done(())),
+                        Err(error) if error.reason() == Some(Reason::Precondition) => {
+                            Ok(Poll::Left(error.to_string()))
+                        }
+                        Err(error) => Err(error.into()),
+                    }
                 };
                 wait::until("its pools are empty", CONFIRMATION_MAX, send).await?;
             }

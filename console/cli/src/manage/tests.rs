@@ -176,15 +176,12 @@ fn flags_add_and_remove_disks_and_pools() {
 }
 
 #[test]
-fn flags_add_and_remove_hosts() {
+fn names_of_hosts_follow_the_rules_of_the_resource() {
     let mut volume = a_volume();
     volume.spec.allowed_hosts.0.insert(HOST.parse().unwrap());
-    let change = |flag, host| volume::change(&command(&["change", "volume", "a", flag, host]), &volume);
-    let other = "nqn.2014-08.org.example:b";
-    assert_eq!(change("--allow-host", HOST).unwrap().action(), Action::Unchanged);
-    assert_eq!(change("--allow-host", other).unwrap().after["allowedHosts"], json!([HOST, other]));
-    assert_eq!(change("--deny-host", HOST).unwrap().after["allowedHosts"], json!([]));
-    assert!(refusal(change("--deny-host", other)).contains("not among its hosts"));
+    assert!(naming(&volume, vec![HOST.to_owned()]).unwrap().is_none());
+    assert!(naming(&volume, Vec::new()).unwrap().is_some());
+    assert!(refusal(naming(&volume, vec![HOST.to_owned(), "*".to_owned()])).contains("lets any host in"));
 }
 
 #[test]

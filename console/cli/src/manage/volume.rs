@@ -13,7 +13,7 @@ use basalt_model::{
 use serde_json::{Value, json};
 
 use super::manifest::{checked, present};
-use super::{Request, Step, check_unowned};
+use super::{Kind, Request, Step, check_unowned};
 use crate::document::why;
 use crate::output::print_warning;
 use crate::wait::{self, Poll, WaitArguments};
@@ -22,9 +22,9 @@ use crate::wait::{self, Poll, WaitArguments};
 const KUBERNETES_ONLY: [(&str, &str); 7] = [
     ("restore", "write an image with `kubectl basalt backup export`"),
     ("revert", "use `kubectl basalt revert`"),
-    ("attachments", "list the hosts in spec.allowedHosts"),
+    ("attachments", "use `kubectl basalt volume hosts`"),
     ("logins", "leave it out"),
-    ("hostSecrets", "list the hosts in spec.allowedHosts"),
+    ("hostSecrets", "use `kubectl basalt volume hosts`"),
     ("initialized", "leave it out"),
     ("trashRetention", "give --retention to `kubectl basalt delete volume`"),
 ];
@@ -134,6 +134,20 @@ pub(super) fn change(request: &Request, volume: &Volume) -> anyhow::Result<Step>
         change,
     });
     Ok(step(request, before, after, Work { name, mutation, wanted: Some(wanted) }))
+}
+
+/// Returns the change of a volume's `spec.allowedHosts`, checked by the rules of the resource.
+pub(crate) fn naming(volume: &Volume, names: Vec<String>) -> anyhow::Result<Option<Mutation>> {
+    let edit = Box::new(move |spec: &mut Value| {
+        spec["allowedHosts"] = json!(names);
+        Ok(())
+    });
+    let name = volume.name.to_string();
+    let request = Request { kind: Kind::Volume, name, exists: Some(true), allows_removal: false, edit };
+    Ok(match change(&request, volume)?.work {
+        super::Work::Volume(work) => work.mutation,
+        _ => None,
+    })
 }
 
 fn step(request: &Request, before: Value, after: Value, work: Work) -> Step {

@@ -15,10 +15,12 @@ use super::shell::Shell;
 use super::steps::Kind;
 use super::worker::STAGING;
 use super::{ACCESS_MODES, Move, MoveArguments, Report, claim_name, claim_spec, command_line, quantity};
+use crate::access::{ALLOW_HELP, Admission, Change};
 use crate::backup::objects::name_of;
 use crate::kubernetes::object_name;
 use crate::output::bytes;
 use crate::settings::Settings;
+use crate::wait::WaitArguments;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("result").required(true).args(["claim", "volume"]))]
@@ -43,9 +45,8 @@ pub(crate) struct ImportArguments {
     /// Access mode of the claim [default: ReadWriteOnce]
     #[arg(long, conflicts_with = "volume", value_parser = ACCESS_MODES)]
     access_mode: Option<String>,
-    /// Host that may connect to the Volume; can be repeated
-    #[arg(long, value_name = "NQN", conflicts_with = "claim")]
-    allow_host: Vec<String>,
+    #[arg(long, value_name = "HOST", conflicts_with = "claim", help = ALLOW_HELP)]
+    allow_host: Vec<Admission>,
     /// Format of the image [default: by its content]
     #[arg(long, value_enum)]
     format: Option<ImageFormat>,
@@ -89,7 +90,7 @@ pub(super) async fn run(settings: &Settings, asked: &ImportArguments) -> anyhow:
         ("volume-mode", asked.claim.as_ref().map(|_| mode.to_owned())),
         ("access-mode", asked.access_mode.clone()),
     ];
-    given.extend(asked.allow_host.iter().map(|host| ("allow-host", Some(host.clone()))));
+    given.extend(asked.allow_host.iter().map(|host| ("allow-host", Some(host.to_string()))));
     let command = command_line(format!("import {} --{subject}", file.canonicalize()?.display()), &given);
     let plan = async || asked.plan(&cluster, mode, &format_bytes(size)).await;
     let mut current = flags.open(&cluster, &subject, command, plan).await?;
@@ -106,11 +107,35 @@ pub(super) async fn run(settings: &Settings, asked: &ImportArguments) -> anyhow:
     current.end().await?;
     let note = match &asked.claim {
         Some(_) => format!(", with volumeMode {mode}"),
-        None if asked.allow_host.is_empty() => "; set its spec.allowedHosts to let hosts connect".to_owned(),
+        None if asked.allow_host.is_empty() => {
+            format!("; let hosts in with `kubectl basalt volume hosts {name} --allow HOST`")
+        }
         None => String::new(),
     };
     let words = format!("{subject} has a verified copy of {} ({}){note}", file.display(), bytes(image.size));
-    Ok((json!({kind: name, "sizeBytes": size}), words))
+    let mut report = (json!({kind: name, "sizeBytes": size}), words);
+    if !asked.allow_host.is_empty() {
+        let allowed = allow(settings, &name, &asked.allow_host, &mut report).await;
+        allowed.with_context(|| {
+            format!("the copy is complete, so go on with `kubectl basalt volume hosts {name}`")
+        })?;
+    }
+    Ok(report)
+}
+
+/// Admits the hosts of a new Volume, and adds their connect commands to the report.
+async fn allow(
+    settings: &Settings,
+    name: &str,
+    hosts: &[Admission],
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    let client = settings.client().await?;
+    let mut outcome = Change::new(hosts.to_vec(), Vec::new())?.apply(&client, settings, name, false).await?;
+    outcome.settle(&client, WaitArguments::default()).await?;
+    report.0["hosts"] = outcome.document();
+    report.1.extend(outcome.lines().iter().flat_map(|line| ["\n", line]));
+    Ok(())
 }
 
 impl ImportArguments {
@@ -123,7 +148,7 @@ impl ImportArguments {
             let manifest = json!({"metadata": {"name": name}, "spec": spec(mode)});
             (Kind::PersistentVolumeClaim, manifest.clone(), Goal::Claim { manifest, source: None })
         } else {
-            let (name, hosts) = (self.volume.clone().unwrap_or_default(), self.allow_host.clone());
+            let (name, hosts) = (self.volume.clone().unwrap_or_default(), Admission::names(&self.allow_host));
             let manifest = json!({"metadata": {"name": name}, "spec": {"size": size, "allowedHosts": hosts}});
             (Kind::Volume, manifest, Goal::Volume { name, hosts })
         };

@@ -34,6 +34,7 @@ use axum::response::{Html, IntoResponse as _, Redirect, Response};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
+pub use actions::quoted;
 pub use guard::{Token, TokenError};
 pub use plugin::{CommandError, Output, Plugin};
 pub(crate) use store::Listing;

@@ -224,16 +224,12 @@ impl Cluster {
 
         self.done("limits", self.plain, "iops=5000&burst=10s", "are set");
         shell(self.site.preview("limits", self.plain, "bandwidth=100Mi"));
-        self.done(
-            "hosts",
-            self.plain,
-            "hosts=nqn.2014-08.org.example:a,nqn.2014-08.org.example:b",
-            "changed",
-        );
-        shell(self.site.preview("hosts", self.plain, "deny=nqn.2014-08.org.example:a"));
         let spec = self.get("bv plain")["spec"].take();
         assert_eq!(spec["limits"], json!({"bandwidth": "100Mi"}));
-        assert_eq!(spec["allowedHosts"], json!(["nqn.2014-08.org.example:b"]));
+        self.done("create", "", "name=keyed&size=1Gi&replicas=1&hosts=nqn.a,nqn.b@::1", "keyed is created");
+        assert_eq!(self.get("bv keyed")["spec"]["allowedHosts"][0], json!(null));
+        let sent = self.site.commands.lock().unwrap().pop().unwrap();
+        assert_eq!(sent, ["volume", "hosts", "keyed", "--allow=nqn.a", "--allow=nqn.b@::1"]);
 
         self.done("create-schedule", "", "name=day&task=Snapshot&cron=@daily&count=7&labels=a=1", "created");
         let edit = "cron=0+*+*+*+*&count=3&labels=b=2";

@@ -18,9 +18,19 @@ pub(crate) fn nvme(allowed: &AllowedHosts, attached: &AttachedHosts) -> Result<H
         rules.insert(Nqn::new(name)?, HostRule::default());
     }
     for host in by_secret(attached) {
-        let Host::Nvme { name, credentials, tls } = host else { continue };
-        hosts.credentials.extend(credentials.map(|credentials| (name.clone(), *credentials)));
-        hosts.tls_keys.extend(tls.map(|keys| (name.clone(), keys)));
+        let name = match host {
+            Host::Nvme { name, credentials, tls } => {
+                hosts.credentials.extend(credentials.map(|credentials| (name.clone(), *credentials)));
+                hosts.tls_keys.extend(tls.map(|keys| (name.clone(), keys)));
+                name
+            }
+            Host::Bound { name, addresses } if !is_iscsi_name(&name) => {
+                let name = Nqn::new(&name)?;
+                hosts.addresses.insert(name.clone(), addresses);
+                name
+            }
+            Host::Bound { .. } | Host::Iscsi { .. } => continue,
+        };
         rules.insert(name, HostRule::default());
     }
     for host in &attached.hosts {
@@ -41,9 +51,19 @@ pub(crate) fn iscsi(allowed: &AllowedHosts, attached: &AttachedHosts) -> Result<
     let mut rules: BTreeMap<_, _> = foreign.map(|name| (name, InitiatorRule::default())).collect();
     let mut access = Access::default();
     for host in by_secret(attached) {
-        let Host::Iscsi { name, chap } = host else { continue };
-        rules.insert(name.clone(), InitiatorRule::default());
-        access.own_chap.insert(name, chap);
+        let name = match host {
+            Host::Iscsi { name, chap } => {
+                access.own_chap.insert(name.clone(), chap);
+                name
+            }
+            Host::Bound { name, addresses } if is_iscsi_name(&name) => {
+                let name = Iqn::new(&name)?;
+                access.addresses.insert(name.clone(), addresses);
+                name
+            }
+            Host::Bound { .. } | Host::Nvme { .. } => continue,
+        };
+        rules.insert(name, InitiatorRule::default());
     }
     for host in &attached.hosts {
         let name = Iqn::new(&attached_iqn(host.id))?;
@@ -121,6 +141,26 @@ mod tests {
         let hosts = nvme(&listed, &with_secret(&SharedKey(&[1; 16]).login_text())).unwrap();
         assert!(hosts.allowed.allows(&name) && hosts.credentials.contains_key(&name));
         assert!(!nvme(&listed, &with_secret("damaged")).unwrap().allowed.allows(&name));
+    }
+
+    #[test]
+    fn a_secret_binds_a_host_of_either_protocol_to_its_addresses() {
+        let secret = |host: &str| {
+            let files =
+                [("host", host), ("addresses", "10.0.0.1")].map(|(key, text)| (key.into(), text.into()));
+            (host.to_owned(), HostSecret { host: host.into(), version: "1".into(), files: files.into() })
+        };
+        let (initiator, own) = ("iqn.2026-01.io.example:a", BTreeSet::from([IpAddr::from([10, 0, 0, 1])]));
+        let attached =
+            AttachedHosts { secrets: [HOST, initiator].map(secret).into(), ..AttachedHosts::default() };
+        let (nobody, name) = (AllowedHosts::Listed([].into()), Nqn::new(HOST).unwrap());
+        let hosts = nvme(&nobody, &attached).unwrap();
+        assert!(hosts.allowed.allows(&name));
+        assert_eq!(hosts.addresses, [(name, own.clone())].into());
+        assert_eq!(
+            iscsi(&nobody, &attached).unwrap().addresses,
+            [(Iqn::new(initiator).unwrap(), own)].into()
+        );
     }
 
     #[test]

@@ -3,18 +3,26 @@
 //! The operator refuses a Secret that this parser refuses, so a daemon can use every one that it gets. No
 //! error quotes a value. Begin reading at [`Host::parse`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use basalt_desired::IQN_PREFIX;
+use basalt_desired::{IQN_PREFIX, Login, is_iscsi_name};
 use basalt_iscsi::{Chap, Credential, CredentialError, Iqn};
 use basalt_nvmf_auth::psk::{PskFile, PskFileError, TlsKeys};
 use basalt_nvmf_auth::{Credentials, FileError, HostFile};
 use basalt_nvmf_transport::Nqn;
 
+/// Type of a host's Secret in Kubernetes.
+pub const SECRET_TYPE: &str = "basalt.storage/host";
+/// Key of the name of a host that is bound to addresses.
+pub const HOST_KEY: &str = "host";
+/// Key of the addresses of a host that cannot authenticate. It needs the feature level of release 0.4.0.
+pub const ADDRESSES_KEY: &str = "addresses";
+
 const NVME_KEYS: [&str; 2] = ["dhchap", "tls-psk"];
 const ISCSI_KEYS: [&str; 3] = ["initiator", "chap", "target-chap"];
 
-/// Host with the secrets that it must prove.
+/// Host with the secrets that it must prove, or with its addresses.
 #[derive(Debug)]
 pub enum Host {
     /// NVMe host. It has at least one kind of secret.
@@ -33,6 +41,13 @@ pub enum Host {
         /// Credentials of both directions.
         chap: Chap,
     },
+    /// Host of either protocol that cannot authenticate.
+    Bound {
+        /// NQN or iSCSI name.
+        name: String,
+        /// Addresses from which it may connect; at least one.
+        addresses: BTreeSet<IpAddr>,
+    },
 }
 
 /// Reason why a Secret admits no host.
@@ -41,7 +56,7 @@ pub enum ParseError {
     /// The keys are unknown, incomplete, or those of both protocols.
     #[error(
         "its keys must be dhchap, tls-psk or both for an NVMe host; or initiator, chap and optionally \
-         target-chap for an iSCSI host"
+         target-chap for an iSCSI host; or host and addresses for a host that cannot authenticate"
     )]
     Keys,
     /// The text under `dhchap` is invalid.
@@ -59,6 +74,34 @@ pub enum ParseError {
     /// A CHAP text is invalid.
     #[error("{0}: {1}")]
     Chap(&'static str, CredentialError),
+    /// A text is no name of a foreign host.
+    #[error(
+        "a host is named by its own NQN, as in its /etc/nvme/hostnqn, or by its own iSCSI name, as in its \
+         /etc/iscsi/initiatorname.iscsi"
+    )]
+    Name,
+    /// The text under `addresses` is invalid.
+    #[error(
+        "addresses must be 1 to {} IP addresses, with blanks or commas between them",
+        Login::ADDRESSES_MAX
+    )]
+    Addresses,
+}
+
+/// Returns the NQN or iSCSI name of a host as the targets spell it.
+///
+/// # Errors
+/// [`ParseError::Name`].
+pub fn host_name(text: &str) -> Result<String, ParseError> {
+    let name = match is_iscsi_name(text) {
+        true => Iqn::new(text).ok().map(|name| name.as_str().to_owned()),
+        false => {
+            Nqn::new(text).ok().map(|name| name.as_str().to_owned()).filter(|name| name.starts_with("nqn."))
+        }
+    };
+    let is_valid =
+        |name: &String| !name.starts_with(IQN_PREFIX) && name.bytes().all(|it| it.is_ascii_graphic());
+    name.filter(is_valid).ok_or(ParseError::Name)
 }
 
 impl Host {
@@ -68,6 +111,10 @@ impl Host {
     /// [`ParseError`].
     pub fn parse(files: &BTreeMap<String, String>) -> Result<Self, ParseError> {
         let has_only = |keys: &[&str]| files.keys().all(|key| keys.contains(&key.as_str()));
+        if let (Some(name), Some(addresses), 2) = (files.get(HOST_KEY), files.get(ADDRESSES_KEY), files.len())
+        {
+            return Self::bound(name, addresses);
+        }
         match (NVME_KEYS.map(|key| files.get(key)), ISCSI_KEYS.map(|key| files.get(key))) {
             ([dhchap, tls], _) if has_only(&NVME_KEYS) => Self::nvme(
                 dhchap.map(|text| text.parse()).transpose()?,
@@ -84,7 +131,16 @@ impl Host {
         match self {
             Self::Nvme { name, .. } => name.as_str(),
             Self::Iscsi { name, .. } => name.as_str(),
+            Self::Bound { name, .. } => name,
         }
+    }
+
+    fn bound(name: &str, addresses: &str) -> Result<Self, ParseError> {
+        let words = addresses.split(',').flat_map(str::split_whitespace);
+        let addresses: Option<BTreeSet<_>> =
+            words.map(|word| word.parse().ok().as_ref().map(IpAddr::to_canonical)).collect();
+        let addresses = addresses.filter(|all| (1..=Login::ADDRESSES_MAX).contains(&all.len()));
+        Ok(Self::Bound { name: host_name(name.trim())?, addresses: addresses.ok_or(ParseError::Addresses)? })
     }
 
     fn nvme(dhchap: Option<HostFile>, tls: Option<PskFile>) -> Result<Self, ParseError> {
@@ -146,6 +202,10 @@ mod tests {
             (&[DHCHAP, ("tls", &psk("a"))], "its keys must be"),
             (&[DHCHAP, initiator, CHAP], "its keys must be"),
             (&[CHAP], "its keys must be"),
+            (&[("host", initiator.1), ("addresses", "::1"), CHAP], "its keys must be"),
+            (&[("host", initiator.1), ("addresses", " ")], "addresses must be"),
+            (&[("host", initiator.1), ("addresses", "192.0.2.0/24")], "addresses must be"),
+            (&[("host", "*"), ("addresses", "::1")], "own NQN"),
             (&[DHCHAP, ("tls-psk", &psk("b"))], "different hosts"),
             (&[("dhchap", &psk("a"))], "dhchap: line 2"),
             (&[("initiator", CHAP.1), CHAP], "own iSCSI name"),

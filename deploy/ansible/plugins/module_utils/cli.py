@@ -26,6 +26,12 @@ OBJECT_ARGUMENTS: dict[str, Json] = {
     "wait_timeout": {"type": "int", "default": 600},
 }
 PREFIX = "kubectl-basalt: "
+# Options that allow a loss. Each has a flag of its name.
+PERMISSIONS = ("allow_removal", "discard_trash")
+
+
+def flag_of(option: str) -> str:
+    return "--" + option.replace("_", "-")
 
 
 def fields(options: Mapping[str, Any], *names: str) -> Json:
@@ -73,7 +79,8 @@ class Cli:
         # Lines of progress come before the error.
         message = errors.rpartition(PREFIX)[2].strip() or f"{self._program} ended with status {status}"
         if not message.startswith(unless):
-            message = message.replace("--allow-removal", "allow_removal: true")
+            for option in PERMISSIONS:
+                message = message.replace(flag_of(option), f"{option}: true")
             self.module.fail_json(msg=message, rc=status, stderr=errors)
         return {}
 
@@ -87,21 +94,30 @@ class Cli:
         """Creates or changes the module's object."""
         metadata = {"name": self.module.params["name"], "labels": labels or {}}
         manifest = {"apiVersion": "basalt.storage/v1alpha1", "kind": kind, "metadata": metadata, "spec": spec}
-        removal = ["--allow-removal"] if self.module.params.get("allow_removal") else []
+        removal = self.permissions(*PERMISSIONS)
         return self.run("apply", "--filename=-", *removal, *self._flags(dry_run), data=json.dumps(manifest))
 
+    def permissions(self, *options: str) -> list[str]:
+        """Returns the flags of those options that are true."""
+        return [flag_of(option) for option in options if self.module.params.get(option)]
+
     def on_object(self, verb: str, noun: str, *flags: str) -> Json:
-        """Runs `change` or `delete` on the module's object."""
+        """Runs a command such as `delete volume` on the module's object."""
         return self.run(verb, noun, *flags, *self._flags(False), "--", self.module.params["name"])
 
-    def finish(self, answer: Json) -> None:
+    def finish(self, answer: Json, **more: Any) -> None:
         """Ends the module with the outcome of `apply`, `change` or `delete`."""
         result = answer["results"][0]
         header = f"{result['kind']} {result['name']}"
         diff: Json = {"before_header": header, "after_header": header}
-        diff.update({side: result[side] or {} for side in ("before", "after")})
+        for side in ("before", "after"):
+            diff[side] = {**(result[side] or {}), **result.get("diff", {}).get(side, {})}
         self.module.exit_json(
-            changed=answer["changed"], diff=diff, spec=result["after"], **{result["kind"]: result["object"]}
+            changed=answer["changed"],
+            diff=diff,
+            spec=result["after"],
+            **{result["kind"]: result["object"]},
+            **more,
         )
 
     def _flags(self, dry_run: bool) -> list[str]:

@@ -28,6 +28,8 @@ UNIT = "basalt-connect.service"
 VOLUMES = Path("/etc/basalt/volumes")
 # The last known paths of each volume, which may be on nodes that were added after the role had run.
 MEMORY = Path("/var/lib/basalt-connect")
+# The DH-HMAC-CHAP key of this host. A target that knows the host by its addresses does not ask for it.
+KEY = Path("/etc/basalt/host.key")
 FABRICS = Path("/dev/nvme-fabrics")
 CONTROLLERS = Path("/sys/class/nvme")
 DISCOVERY_NQN = "nqn.2014-08.org.nvmexpress.discovery"
@@ -77,6 +79,13 @@ def has_multipath() -> bool:
     parameters = Path("/sys/module/nvme_core/parameters")
     switch = attribute(parameters, "multipath")
     return switch == "Y" if switch else (parameters / "iopolicy").exists()
+
+
+def can_authenticate() -> bool:
+    """Returns true if the kernel has DH-HMAC-CHAP (as in operator/csi/src/node/fabrics.rs)."""
+    with contextlib.suppress(OSError), open("/proc/kallsyms", encoding="utf-8") as symbols:
+        return any(line.split()[2:3] == ["nvme_auth_negotiate"] for line in symbols)
+    return False
 
 
 class Controller(NamedTuple):
@@ -274,6 +283,8 @@ class Agent:
             f"transport=tcp,traddr={path[0]},trsvcid={path[1]},nqn={nqn},hostnqn={self.nqn},hostid={self.host_id},"
             f"keep_alive_tmo={KEEP_ALIVE_S},reconnect_delay=1,ctrl_loss_tmo=-1"
         )
+        if (key := attribute(KEY.parent, KEY.name)) and can_authenticate():
+            options += f",dhchap_secret={key}"
         descriptor = os.open(FABRICS, os.O_RDWR)
         try:
             os.write(descriptor, options.encode())

@@ -6,7 +6,6 @@ interrupted is completed by the next, which also finds again that a reboot is du
 
 from __future__ import annotations
 
-import json
 import os
 import re
 from collections.abc import Callable, Sequence
@@ -40,7 +39,6 @@ TIME_SERVICES = [
 # The daemon takes pages of this size, also where it is not the default one (docs/develop/arm.md).
 HUGE_PAGES = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages"
 GRUB_SETTINGS = "/etc/default/grub.d/basalt.cfg"
-ROCE_PORT = "4791/udp"
 
 
 class Preparation:
@@ -58,6 +56,7 @@ class Preparation:
         self.changes: list[str] = []
         self.diffs: list[dict[str, str]] = []
         self.reboot_reasons: list[str] = []
+        self.warnings: list[str] = []
 
     def packages(self) -> None:
         names = PACKAGES[str(self.system.family)]
@@ -84,7 +83,7 @@ class Preparation:
         wanted = [name for name in wanted if name not in missing]
         self._file(BOOT_MODULES, wanted)
         if unloaded := [name for name in wanted if not system.module_is_loaded(name)]:
-            self._command(f"load {', '.join(unloaded)}", "modprobe", "--all", "--", *unloaded)
+            self.command(f"load {', '.join(unloaded)}", "modprobe", "--all", "--", *unloaded)
 
     def kernel_arguments(self, native_multipath: bool) -> None:
         """Adds the arguments whose effect the running kernel lacks. None is ever taken away."""
@@ -155,7 +154,7 @@ class Preparation:
         if not self.system.path(path).exists():
             self._replace(path, multipath_settings)
             if units["multipathd"]["ActiveState"] == "active":
-                self._command("reload multipathd", "systemctl", "reload", "multipathd.service")
+                self.command("reload multipathd", "systemctl", "reload", "multipathd.service")
         for name, unit in units.items():
             self._start(name, unit)
 
@@ -171,48 +170,6 @@ class Preparation:
             name = "chrony" if self.system.family == "debian" else "chronyd"
             self._start(name, self._units([name])[name])
 
-    def firewall(self, extra: Sequence[str]) -> None:
-        """Opens ports in a firewall that is on. It never switches one on, and never closes a port."""
-        ports = [f"{port}/tcp" for port in self.needs.tcp_ports()]
-        ports += [ROCE_PORT] if self.needs.uses_rdma else []
-        for port in extra:
-            if not re.fullmatch(r"[1-9][0-9]{0,4}/(tcp|udp)", port) or int(port[:-4]) > 65535:
-                raise HostError(f"basalt_firewall_ports has {port!r}: write a port as 4421/tcp")
-        ports = list(dict.fromkeys([*ports, *extra]))
-        if ports and self.system.succeeds("firewall-cmd", "--state"):
-            self._open_in_firewalld(ports)
-        if ports and "Status: active" in self.system.execute(["ufw", "status"])[1]:
-            self._open_in_ufw(ports, extra)
-
-    def _open_in_ufw(self, ports: list[str], extra: Sequence[str]) -> None:
-        added = self.system.run("ufw", "show", "added")
-        rules = re.findall(r"^ufw allow (.+?)(?: comment .*)?$", added, re.M)
-        # In Kubernetes the pods listen at the Node's address, which may be another one.
-        address = self.needs.address if self.needs.platform == "standalone" else ""
-        for port in ports:
-            number, protocol = port.split("/")
-            rule = f"to {address} port {number} proto {protocol}" if address and port not in extra else port
-            if rule not in rules and port not in rules:
-                self._command(f"allow {rule} in ufw", "ufw", "allow", *rule.split(), "comment", "Basalt")
-
-    def _open_in_firewalld(self, ports: list[str]) -> None:
-        links = json.loads(self.system.run("ip", "-json", "address"))
-        zone = []
-        for link in links:
-            if any(own.get("local") == self.needs.address for own in link.get("addr_info", [])):
-                status, name, _ = self.system.execute(
-                    ["firewall-cmd", f"--get-zone-of-interface={link['ifname']}"]
-                )
-                zone = [f"--zone={name.strip()}"] if status == 0 else []
-        # A reload would drop the rules that other programs have added at run time.
-        for scope, words in (("now", zone), ("at boot", [*zone, "--permanent"])):
-            present = self.system.run("firewall-cmd", *words, "--list-ports").split()
-            if closed := [port for port in ports if port not in present]:
-                additions = [f"--add-port={port}" for port in closed]
-                self._command(
-                    f"open {', '.join(closed)} in firewalld {scope}", "firewall-cmd", *words, *additions
-                )
-
     def _add_by_update_grub(self, wanted: list[str]) -> None:
         menu = self.system.read("/boot/grub/grub.cfg")
         if not menu:
@@ -221,13 +178,13 @@ class Preparation:
         arguments = " ".join(dict.fromkeys((earlier[1].split() if earlier else []) + wanted))
         self._file(GRUB_SETTINGS, [f'GRUB_CMDLINE_LINUX="$GRUB_CMDLINE_LINUX {arguments}"'])
         if not set(wanted) <= set(menu.split()):
-            self._command(f"boot with {arguments}", "update-grub")
+            self.command(f"boot with {arguments}", "update-grub")
 
     def _add_by_grubby(self, wanted: list[str]) -> None:
         entry = re.search(r'^args="(.*)"$', self.system.run("grubby", "--info=DEFAULT"), re.M)
         if not set(wanted) <= set(entry[1].split() if entry else []):
             arguments = " ".join(wanted)
-            self._command(f"boot with {arguments}", "grubby", "--update-kernel=ALL", f"--args={arguments}")
+            self.command(f"boot with {arguments}", "grubby", "--update-kernel=ALL", f"--args={arguments}")
 
     def _extra_modules(self, needed: set[str]) -> bool:
         """Gives the running, the next and future kernels their modules. True if the running one gains."""
@@ -278,7 +235,7 @@ class Preparation:
             # One broken source fails this, and the installation then tells whether that matters.
             system.succeeds("apt-get", "update")
         if missing:
-            self._command(f"install {', '.join(missing)}", *install, *missing)
+            self.command(f"install {', '.join(missing)}", *install, *missing)
         return bool(missing)
 
     def _units(self, names: list[str]) -> dict[str, dict[str, str]]:
@@ -289,9 +246,9 @@ class Preparation:
 
     def _start(self, name: str, unit: dict[str, str]) -> None:
         if unit.get("UnitFileState") not in ("enabled", "static"):
-            self._command(f"enable {name}", "systemctl", "enable", f"{name}.service")
+            self.command(f"enable {name}", "systemctl", "enable", f"{name}.service")
         if unit["ActiveState"] != "active" and not self.system.is_container:
-            self._command(f"start {name}", "systemctl", "start", f"{name}.service")
+            self.command(f"start {name}", "systemctl", "start", f"{name}.service")
 
     def _file(self, name: str, lines: list[str]) -> None:
         """Makes a file of ours hold these lines. Without lines, it is removed."""
@@ -317,7 +274,7 @@ class Preparation:
             os.fsync(file.fileno())
         partial.replace(path)
 
-    def _command(self, description: str, *argv: str) -> None:
+    def command(self, description: str, *argv: str) -> None:
         self._change(description, lambda: self.system.run(*argv))
 
     def _change(self, description: str, action: Callable[[], object]) -> None:

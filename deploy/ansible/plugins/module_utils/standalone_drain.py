@@ -68,7 +68,7 @@ def wipe(disk: str, pool: str, timeout_s: int) -> None:
 
 def check_trash(pool: Json, params: Json) -> None:
     """Refuses a pool from which deleted data can be restored, because a drain does not move that."""
-    if params["destroys_trash"] or pool["health"] == "Faulted":
+    if params["destroys_trash"] or (pool["health"] == "Faulted" and params["disks_are_lost"]):
         return
     place = (params["name"], pool["name"])
     trash = ask("trash", "list")["trash"]

@@ -46,6 +46,16 @@ options:
     type: list
     elements: str
     default: []
+  firewall_sources:
+    description: Addresses and networks to which the ports are opened.
+    type: list
+    elements: str
+    default: []
+  pod_networks:
+    description: Networks of Kubernetes' pods, which may reach the control plane and the metrics.
+    type: list
+    elements: str
+    default: []
   multipath_settings:
     description: Settings of multipathd for Basalt's volumes.
     type: str
@@ -77,6 +87,7 @@ from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 
+from ..module_utils.host_firewall import open_ports
 from ..module_utils.host_needs import NEEDS_ARGUMENTS, Needs
 from ..module_utils.host_settings import Preparation
 from ..module_utils.host_system import HostError, System
@@ -88,6 +99,8 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     "time_sync": {"type": "bool", "default": True},
     "firewall": {"type": "bool", "default": True},
     "firewall_ports": {"type": "list", "elements": "str", "default": []},
+    "firewall_sources": {"type": "list", "elements": "str", "default": []},
+    "pod_networks": {"type": "list", "elements": "str", "default": []},
     "multipath_settings": {"type": "str", "default": ""},
 }
 
@@ -104,7 +117,9 @@ def prepare(host: Preparation, parameters: dict[str, Any]) -> None:
     host.limits()
     host.iscsi(parameters["multipath_settings"])
     if parameters["firewall"]:
-        host.firewall(parameters["firewall_ports"])
+        open_ports(
+            host, parameters["firewall_ports"], parameters["firewall_sources"], parameters["pod_networks"]
+        )
 
 
 def main() -> None:
@@ -116,6 +131,8 @@ def main() -> None:
         prepare(host, module.params)
     except (HostError, OSError) as error:
         module.fail_json(msg=str(error), changed=bool(changes), changes=changes)
+    for warning in host.warnings:
+        module.warn(warning)
     module.exit_json(
         changed=bool(changes), changes=changes, reboot_reasons=host.reboot_reasons, diff=host.diffs
     )

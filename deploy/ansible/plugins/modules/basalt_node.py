@@ -80,6 +80,10 @@ options:
           allow_single_replicas:
             description: Whether volumes with one replica may be on the pool under V(WriteBack).
             type: bool
+  discard_trash:
+    description: Whether the node or a pool is removed although deleted data can be restored from it.
+    type: bool
+    default: false
   allow_removal:
     description:
       - Whether O(pools) may leave out pools and disks. A pool must be empty to be removed.
@@ -194,6 +198,7 @@ ARGUMENTS: dict[str, Json] = {
     "address": {"type": "str"},
     "pools": {"type": "list", "elements": "dict", "options": POOL},
     "allow_removal": {"type": "bool", "default": False},
+    "discard_trash": {"type": "bool", "default": False},
     "zone": {"type": "str"},
     "cores": {"type": "str"},
     "listeners": {"type": "list", "elements": "dict", "options": LISTENER},
@@ -226,7 +231,7 @@ def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
     cli, zone = Cli(module), module.params["zone"]
     if module.params["state"] == "absent":
-        answer = cli.on_object("delete", "node", "--ignore-not-found")
+        answer = cli.on_object("delete", "node", "--ignore-not-found", *cli.permissions("discard_trash"))
     else:
         labels = {"topology.kubernetes.io/zone": zone} if zone else None
         answer = cli.apply("StorageNode", specification(module.params), labels)

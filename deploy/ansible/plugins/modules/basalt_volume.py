@@ -91,7 +91,11 @@ options:
     description: Whether writes are refused.
     type: bool
   allowed_hosts:
-    description: NQNs and iSCSI names of the hosts that may connect, or V(*) alone. A new volume allows none.
+    description:
+      - NQNs and iSCSI names of the hosts that may connect. A new volume allows none.
+      - A new host gets a key, which only RV(hosts) of that run has. Set C(no_log) to keep it out of logs.
+      - V(NAME@ADDRESS) admits a host that cannot authenticate, from that address. Repeat it for more.
+      - V(NAME@anywhere) admits whoever claims the name, and V(*) alone admits every host.
     type: list
     elements: str
   allowed_hosts_mode:
@@ -162,6 +166,8 @@ EXAMPLES = r"""
       - nqn.2014-08.org.nvmexpress:uuid:5f0c6a7e-6d0c-4f0e-9a53-0c6f3f1c2a11
   delegate_to: "{{ groups.basalt_nodes[0] }}"
   become: true
+  register: orders
+  no_log: true
 
 - name: Limit its I/O
   basalt.storage.basalt_volume:
@@ -195,6 +201,16 @@ volume:
     sizeBytes: 107374182400
     nqn: nqn.2026-01.storage.basalt:volume:01923f6e-7a55-7c3e-8d21-3b1f0c9a4e77
     paths: [{node: node-1, address: 192.0.2.1, port: 4420, anaState: optimized}]
+hosts:
+  description: Its hosts, if the task names any. A new one has its key and its connect commands.
+  returned: success
+  type: list
+  elements: dict
+  sample:
+    - host: nqn.2014-08.org.example:db-1
+      secret: orders-host-5b1f0c9a4e770192
+      key: "DHHC-1:00:...:"
+      commands: ["nvme connect -t tcp -a 192.0.2.1 -s 4420 ..."]
 spec:
   description: Its settings after the change, as the C(spec) of a Volume; null if there is none.
   returned: success
@@ -260,36 +276,39 @@ def specification(options: Json) -> Json:
     }
 
 
+def name_of(entry: str) -> str:
+    """Returns the host of an entry of `allowed_hosts`, as Basalt spells it."""
+    name = entry.rsplit("@", 1)[0]
+    return name if name.startswith("nqn.") else name.lower()
+
+
 def converge(cli: Cli, options: Json) -> Json:
     spec, hosts, mode = specification(options), options["allowed_hosts"], options["allowed_hosts_mode"]
-    present = None if hosts is None else cli.find("volume", options["name"])
-    allowed = present["allowedHosts"] if present else []
-    if hosts is not None and mode == "exact":
-        dropped = [] if "*" in hosts else [host for host in allowed if host not in hosts]
-        if dropped and not options["allow_removal"]:
-            cli.module.fail_json(
-                msg=f"{', '.join(dropped)} would lose volume {options['name']}, even if mounted: list"
-                " them, or set `allowed_hosts_mode: add` or `allow_removal: true`"
-            )
-        return cli.apply("Volume", {**spec, "allowedHosts": hosts})
-    if not hosts or (present is None and mode == "remove"):
+    if hosts is None:
         return cli.apply("Volume", spec)
-    if present is None and cli.module.check_mode:
-        return cli.apply("Volume", {**spec, "allowedHosts": hosts})
-    # The program edits the list in its turn, so that tasks of other hosts lose nothing. Only `apply` creates
+    present = cli.find("volume", options["name"])
+    before, named = present["hosts"] if present else [], set(map(name_of, hosts))
+    allowed = [] if mode == "remove" else hosts
+    denied = [it for it in before if mode != "add" and (name_of(it) in named) == (mode == "remove")]
+    if denied and mode == "exact" and "*" not in hosts and not options["allow_removal"]:
+        cli.module.fail_json(
+            msg=f"{', '.join(denied)} would lose volume {options['name']}, even if mounted: list"
+            " them, or set `allowed_hosts_mode: add` or `allow_removal: true`"
+        )
+    # The program edits the hosts in its turn, so that tasks of other hosts lose nothing. Only `apply` creates
     # the volume, and guards the replicas.
     applied = cli.apply("Volume", spec, dry_run=present is not None)
-    if mode == "add":
-        flags = [f"--allow-host={host}" for host in hosts]
-    else:
-        flags = [f"--deny-host={host}" for host in allowed if host in hosts]
-    answer = cli.on_object("change", "volume", f"--spec={json.dumps(spec)}", *flags)
+    flags = [f"--spec={json.dumps(spec)}", *(f"--allow-host={host}" for host in allowed)]
+    verb = "create" if present is None and cli.module.check_mode else "change"
+    answer = cli.on_object(verb, "volume", *flags, *(f"--deny-host={host}" for host in denied))
     first, result = applied["results"][0], answer["results"][0]
+    after = [it["host"] for it in result["hosts"]] if "hosts" in result else before
+    # Like any creation, this one shows no defaults of the cluster, which check mode cannot know.
     result["before"] = first["before"]
-    if not first["before"]:
-        # Like any creation, this one shows no defaults of the cluster, which check mode cannot know.
+    if not present:
         result["after"] = {**first["after"], "allowedHosts": result["after"]["allowedHosts"]}
-    return answer
+    result["diff"] = {"before": {"hosts": before} if present else {}, "after": {"hosts": after}}
+    return {**answer, "changed": answer["changed"] or applied["changed"]}
 
 
 def delete(cli: Cli, options: Json) -> Json:
@@ -314,7 +333,8 @@ def main() -> None:
         supports_check_mode=True,
     )
     cli = Cli(module)
-    cli.finish((converge if module.params["state"] == "present" else delete)(cli, module.params))
+    answer = (converge if module.params["state"] == "present" else delete)(cli, module.params)
+    cli.finish(answer, hosts=answer["results"][0].get("hosts", []))
 
 
 if __name__ == "__main__":

@@ -14,6 +14,15 @@ options:
     description: NQN of the host.
     type: str
     required: true
+  key:
+    description: DH-HMAC-CHAP key of the host; empty if it cannot authenticate.
+    type: str
+    default: ""
+  addresses:
+    description: Addresses to which a host without a key is bound.
+    type: list
+    elements: "str"
+    default: []
   volumes:
     description: Entries of C(basalt_volumes).
     type: list
@@ -39,12 +48,14 @@ from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
 
 OPTIONS: dict[str, Json] = {
     "nqn": {"type": "str", "required": True},
+    "key": {"type": "str", "default": "", "no_log": True},
+    "addresses": {"type": "list", "elements": "str", "default": []},
     "volumes": {"type": "list", "elements": "dict", "required": True},
     "allow": {"type": "bool", "required": True},
 }
 OPTIONS["volumes"]["options"] = VOLUME
-# Host of `kubectl basalt verify` and `perf`, which holds no file system.
-TOOLS = "nqn.2026-01.storage.basalt:host:kubectl-basalt"
+# Starts of the names of `kubectl basalt verify` and `perf`, which hold no file system.
+TOOLS = ("nqn.2026-01.storage.basalt:host:kubectl-basalt", "nqn.2026-01.storage.basalt:run:")
 
 
 def converge(params: Json, check_mode: bool) -> Json:
@@ -56,24 +67,41 @@ def converge(params: Json, check_mode: bool) -> Json:
     if allow:
         for entry in entries:
             check(entry, known.get(entry["name"]), nqn)
-    hosts = {
-        entry["name"]: known[entry["name"]]["allowedHosts"] for entry in entries if entry["name"] in known
-    }
-    due = {name: listed for name, listed in hosts.items() if (nqn in listed) != allow}
-    after = {
-        name: [*listed, nqn] if allow else [one for one in listed if one != nqn]
-        for name, listed in due.items()
-    }
-    for name in [] if check_mode else due:
-        ask("change", "volume", name, f"--{'allow' if allow else 'deny'}-host={nqn}")
+    before, after = {}, {}
+    for volume in (known[entry["name"]] for entry in entries if entry["name"] in known):
+        if words := flags(volume, params):
+            mode = ["--dry-run"] if check_mode else []
+            answer = ask("volume", "hosts", volume["name"], *words, *mode, text=params["key"])
+            if answer["changed"]:
+                before[volume["name"]] = answer["before"]
+                after[volume["name"]] = [it["host"] for it in answer["hosts"]]
     named = [entry["name"] for entry in params["volumes"]]
     nodes = ask("nodes")["nodes"] if allow else []
     return {
-        "changed": bool(due),
-        "diff": {"before": due, "after": after},
+        "changed": bool(after),
+        "diff": {"before": before, "after": after},
         "volumes": {name: describe(known[name]) for name in named if name in known},
         "seeds": [address for node in nodes for address in node["endpoints"]],
     }
+
+
+def hosts_of(volume: Json) -> list[str]:
+    return list(volume.get("hosts") or volume["allowedHosts"])
+
+
+def flags(volume: Json, params: Json) -> list[str]:
+    """Returns the flags of `volume hosts` that bring the host up to date; none if it stays as it is."""
+    nqn = params["nqn"]
+    if not params["allow"]:
+        return [f"--deny={nqn}"] if nqn in hosts_of(volume) else []
+    # A host that was admitted by name may have connected without a key, and would lose its mount.
+    if {nqn, "*"} & set(volume["allowedHosts"]):
+        return []
+    if params["key"]:
+        return [f"--allow={nqn}", "--key-file=/dev/stdin"]
+    if not params["addresses"]:
+        raise BasaltError("the host cannot authenticate, and has no address: set basalt_connect_addresses")
+    return [f"--allow={nqn}@{address}" for address in params["addresses"]]
 
 
 def check(entry: Json, volume: Json | None, nqn: str) -> None:
@@ -85,8 +113,8 @@ def check(entry: Json, volume: Json | None, nqn: str) -> None:
             f"volume {name} is shared, and two hosts that mount {entry['fstype']} destroy it: leave out"
             " `mount`, or make the volume read-only"
         )
-    others = [host for host in volume["allowedHosts"] if host not in (nqn, TOOLS)]
-    is_new = nqn not in volume["allowedHosts"]
+    others = [host for host in hosts_of(volume) if host != nqn and not host.startswith(TOOLS)]
+    is_new = nqn not in hosts_of(volume)
     if others and (is_new or entry["mount"]) and not entry["shared"] and not volume["readOnly"]:
         raise BasaltError(
             f"volume {name} allows {', '.join(others)}, and two writers destroy a file system: disconnect the"

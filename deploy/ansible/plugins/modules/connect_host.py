@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Give a host its NVMe identity, its driver and the service that keeps its paths."""
+"""Give a host its NVMe identity and key, its driver and the service that keeps its paths."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ DOCUMENTATION = r"""
 module: connect_host
 short_description: Give a host its NVMe identity, its driver and the service that keeps its paths
 description:
-  - An existing host NQN is kept.
+  - An existing host NQN or key is kept.
   - Only the role C(connect) uses this module, and its options may change.
 options:
   agent:
@@ -21,14 +21,24 @@ options:
 author: The Basalt authors
 """
 
+import base64
+import json
 import re
+import secrets
 import shutil
 import sys
 import uuid
+import zlib
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible_collections.basalt.storage.plugins.module_utils.connect_paths import FABRICS, UNIT, host_identity
+from ansible_collections.basalt.storage.plugins.module_utils.connect_paths import (
+    FABRICS,
+    KEY,
+    UNIT,
+    can_authenticate,
+    host_identity,
+)
 from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     BasaltError,
     Json,
@@ -97,7 +107,28 @@ def converge(params: Json, check_mode: bool) -> Json:
         run("systemctl", "enable", UNIT)
         # The kernel holds the connections, so they outlast the restart.
         run("systemctl", "restart", UNIT)
-    return {"changed": starts or loads, "diff": diff, "nqn": nqn}
+    is_keyless = not KEY.exists()
+    if is_keyless and not check_mode:
+        write(KEY, f"{new_key()}\n", 0o600)
+    return {
+        "changed": starts or loads or is_keyless,
+        "diff": diff,
+        "nqn": nqn,
+        "key_file": str(KEY) if KEY.exists() and can_authenticate() else "",
+        "addresses": addresses(),
+    }
+
+
+def new_key() -> str:
+    """Returns a key in the form of `nvme gen-dhchap-key` (dataplane/nvmf/nvmf-auth/src/secret.rs)."""
+    key = secrets.token_bytes(32)
+    return f"DHHC-1:00:{base64.b64encode(key + zlib.crc32(key).to_bytes(4, 'little')).decode()}:"
+
+
+def addresses() -> list[str]:
+    """Returns the addresses from which this host may reach another."""
+    found = [it for link in json.loads(run("ip", "-json", "address")) for it in link.get("addr_info", [])]
+    return sorted({it["local"] for it in found if it.get("scope") == "global"})
 
 
 def main() -> None:

@@ -127,7 +127,10 @@ def wait_for_paths(name: str, volume: Json, link: Path, timeout_s: int) -> None:
         live = {controller.address for controller in own if controller.is_live}
         # Replicas may have moved since the control plane was asked.
         if len(live) < max(1, len(volume["paths"])):
-            return f"{sorted(live)} of {volume['paths']} are connected; see `journalctl -u {UNIT}`"
+            return (
+                f"{sorted(live)} of {volume['paths']} are connected; see `journalctl -u {UNIT}`. If the nodes"
+                " have firewalls, run the playbook prepare, which opens them to this host"
+            )
         return None if link.exists() else f"udev has not made {link}"
 
     wait_until(f"volume {name} has all its paths", timeout_s, left)

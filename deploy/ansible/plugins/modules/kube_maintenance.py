@@ -77,6 +77,7 @@ HOLD_PREFIX = "hold.basalt.storage/"
 USABLE = ("Online", "Leaving")
 # End of the path of a vfio-user socket (`suffix` in libs/desired/src/vhost.rs).
 VFIO_USER_SUFFIX = ".nvme"
+DELETE_EMPTY_DIRS = "--delete-emptydir-data"
 
 
 class Maintenance:
@@ -97,6 +98,11 @@ class Maintenance:
 
     def stop(self) -> Json | None:
         kube, report_after, timeout = self.kube, self.kube.params["report_after"], self.kube.timeout
+        try:
+            self.check_empty_dirs()
+        except KubeError:
+            self.give_back()
+            raise
         if kube.check_mode:
             self.cordon()
             return None
@@ -110,7 +116,10 @@ class Maintenance:
             raise
         kube.timeout = timeout
         try:
-            flags = ["--ignore-daemonsets", f"--timeout={timeout}s", *kube.params["drain_arguments"]]
+            # Pods may have come until the cordon. kubectl needs the flag also for those that pass.
+            self.check_empty_dirs()
+            flags = ["--ignore-daemonsets", DELETE_EMPTY_DIRS, f"--timeout={timeout}s"]
+            flags += kube.params["drain_arguments"]
             kube.kubectl("drain", *flags, "--", self.name, seconds=timeout + 60)
             # Another node may have failed meanwhile.
             kube.until(f"{self.name} may stop", self.release_obstacle)
@@ -118,6 +127,17 @@ class Maintenance:
             self.give_back()
             raise
         return None
+
+    def check_empty_dirs(self) -> None:
+        """Refuses a drain that would delete the files of a pod, unless the user has allowed that."""
+        if {DELETE_EMPTY_DIRS, f"{DELETE_EMPTY_DIRS}=true"} & set(self.kube.params["drain_arguments"]):
+            return
+        pods = self.kube.items("pods", "--all-namespaces", f"--field-selector=spec.nodeName={self.name}")
+        if names := [f"{it['metadata']['namespace']}/{name_of(it)}" for it in pods if loses_files(it)]:
+            raise KubeError(
+                f"a drain of {self.name} would delete the emptyDir data of {listed(names)}: move these pods "
+                f"away, or add {DELETE_EMPTY_DIRS} to basalt_drain_arguments"
+            )
 
     def until_released(self) -> None:
         kube = self.kube
@@ -232,6 +252,22 @@ class Maintenance:
                 if set(states) & {"Rebuilding", "OutOfSync", "Unknown"}:
                     found.append(f"its replica of volume {volume['name']} is {states[0]}")
         return listed(found)
+
+
+def loses_files(pod: Json) -> bool:
+    """Tells if a drain deletes files that the pod would still have after a reboot.
+
+    A drain leaves mirror pods and those of DaemonSets alone, and deletes finished ones without the flag
+    (pkg/drain/filters.go of kubectl). Basalt's CSI controller keeps only a socket in its volume.
+    """
+    stays = "kubernetes.io/config.mirror" in annotations_of(pod) or any(
+        owner["kind"] == "DaemonSet" for owner in pod["metadata"].get("ownerReferences", [])
+    )
+    is_ours = labels_of(pod).get("app.kubernetes.io/name") == "basalt"
+    if stays or is_ours or pod["status"]["phase"] in ("Succeeded", "Failed"):
+        return False
+    volumes = pod["spec"].get("volumes", [])
+    return any("emptyDir" in it and not it["emptyDir"].get("medium") for it in volumes)
 
 
 def majority_obstacle(members: list[Json], stopping: list[int]) -> str | None:

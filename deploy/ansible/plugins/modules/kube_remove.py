@@ -22,6 +22,10 @@ options:
     description: Whether a node that is not connected, or a pool that is not online, is declared lost.
     type: bool
     default: false
+  destroys_trash:
+    description: Whether the trash of the node or pool may be lost.
+    type: bool
+    default: false
   pools:
     description: The node's pools in the inventory. A new disk that they have in place of O(disk) replaces it.
     type: list
@@ -76,13 +80,20 @@ def remove_node(kube: Kube, cluster: Json, name: str) -> None:
     move = kube_members.plan_move(cluster, machines, name)
     if not item and not move and name not in machines:
         kube.warn(f"There is no node {name}.")
+    has_trash = False
     if item and item.get("status", {}).get("clusterId") and "deletionTimestamp" not in item["metadata"]:
-        if condition(item, "Connected").get("reason") == "NodeNotConnected" and item["status"].get("volumes"):
+        is_away = condition(item, "Connected").get("reason") == "NodeNotConnected"
+        if is_away and item["status"].get("volumes"):
             abandon(kube, f"the daemon of {name} is not connected", "abandon-node", name)
+        has_trash = not (is_away and kube.params["disks_are_lost"])
+        if has_trash:
+            check_trash(kube, name, None)
         drain(kube, name, None)
-        warn_of_trash(kube, name, None)
     if move:
         kube_members.carry_out(kube, move)
+    # Volumes may have been deleted during the drain.
+    if has_trash:
+        check_trash(kube, name, None)
     # The label goes first, or the rule that claims disks would create the StorageNode again.
     label = labels_of(machines[name]).get(STORAGE_LABEL) if name in machines else None
     if label and kube.change(f"labels of Node {name}", {STORAGE_LABEL: label}, {}):
@@ -138,13 +149,17 @@ def drain(kube: Kube, node: str, pool: str | None) -> None:
         ) from None
 
 
-def warn_of_trash(kube: Kube, node: str, pool: str | None) -> None:
-    """Names the trash that goes with a node or pool. Each entry shows only one of its places."""
+def check_trash(kube: Kube, node: str, pool: str | None) -> None:
+    """Refuses a node or pool from which deleted data can be restored, because a drain does not move that."""
+    if kube.params["destroys_trash"]:
+        return
     entries = [it for it in kube.basalt("trash")["trash"] if it["node"] == node and not it["purging"]]
-    names = [f"{it['kind']} {it['name']}" for it in entries if pool in (None, it["pool"])]
-    if names:
+    if names := [f"{it['kind']} {it['name']}" for it in entries if pool in (None, it["pool"])]:
         subject = f"pool {pool} of {node}" if pool else node
-        kube.warn(f"The trash in {subject} is lost, unless it has a copy elsewhere: {listed(names, 20)}.")
+        raise KubeError(
+            f"{subject} holds the trash of {listed(names, 20)}, which would be lost: restore that, erase it "
+            "with `kubectl basalt trash purge`, or add -e basalt_confirm_wipe=CLUSTER_NAME"
+        )
 
 
 def remove_disk(kube: Kube, cluster: Json, name: str, disk: str) -> None:
@@ -167,12 +182,17 @@ def remove_disk(kube: Kube, cluster: Json, name: str, disk: str) -> None:
     never_joined = is_refused or not (holds_data or (known and known["id"]))
     # The control plane refuses an edit that would cost data, and replaces a dead disk without a spare node.
     if not never_joined and not (new and state.get("health") not in ("Online", "Suspected")):
-        if known and holds_data and known["health"] == "Faulted":
+        is_faulted = bool(known and known["health"] == "Faulted")
+        if is_faulted and holds_data:
             abandon(kube, f"pool {pool['name']} of {name} is faulted", "abandon-pool", name, pool["name"])
+        # A replacement waits by itself for trash that has no other copy.
+        has_trash = not new and not (is_faulted and kube.params["disks_are_lost"])
+        if has_trash:
+            check_trash(kube, name, pool["name"])
         drain(kube, name, pool["name"])
-    # A replacement waits for trash that has no other copy.
-    if not never_joined and not new:
-        warn_of_trash(kube, name, pool["name"])
+        # Volumes may have been deleted during the drain.
+        if has_trash:
+            check_trash(kube, name, pool["name"])
     if never_joined or new or not disks:
         set_pools(kube, name, pool["name"], disks, None)
     else:
@@ -275,6 +295,7 @@ def main() -> None:
         "node": {"type": "str", "required": True},
         "disk": {"type": "str"},
         "disks_are_lost": {"type": "bool", "default": False},
+        "destroys_trash": {"type": "bool", "default": False},
         "pools": {"type": "list", "elements": "dict", "default": [], "options": POOL_OPTIONS},
     }
     run_module(arguments, converge)

@@ -105,7 +105,8 @@ def converge(params: Json, check_mode: bool) -> Json:
         check_trash(pool, params)
         write(RECORD, json.dumps(record))
         others = [spec for spec in pool_specs(name) if spec["name"] != pool["name"]]
-        set_pools(name, others, "--allow-removal", *waiting(params["timeout"]))
+        discard = ["--discard-trash"] if params["destroys_trash"] or pool["health"] == "Faulted" else []
+        set_pools(name, others, "--allow-removal", *discard, *waiting(params["timeout"]))
     if staying and not find(pools := pool_specs(name), "name", record["spec"]["name"]):
         for other in staying:
             if (ids := pool_on(other)) and ids[1] == record["id"]:

@@ -109,7 +109,8 @@ def converge(params: Json, check_mode: bool) -> Json:
         ask("uncordon", member_cordon(member))
     if node:
         ask("uncordon", name)
-        ask("delete", "node", name, *waiting(params["timeout"]))
+        discard = ["--discard-trash"] if params["destroys_trash"] or params["disks_are_lost"] else []
+        ask("delete", "node", name, *discard, *waiting(params["timeout"]))
     return result
 
 

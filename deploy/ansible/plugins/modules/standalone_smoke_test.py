@@ -35,7 +35,7 @@ OPTIONS: dict[str, Json] = {
     "timeout": {"type": "int", "required": True},
 }
 VOLUME = "ansible-smoke-test"
-# Tells the volume of an interrupted test from a user's volume of the same name.
+# Tells the volume of an interrupted test from a user's volume of the same name. Nobody keeps its key.
 HOST = "nqn.2026-01.storage.basalt:host:ansible-smoke-test"
 
 
@@ -44,7 +44,7 @@ def converge(params: Json, check_mode: bool) -> Json:
         return {"changed": False, "skipped": True, "msg": "the test writes a volume"}
     wait = waiting(params["timeout"])
     if old := find(ask("volumes")["volumes"], "name", VOLUME):
-        if old["allowedHosts"] != [HOST]:
+        if HOST not in old["hosts"]:
             raise BasaltError(f"the test needs the name {VOLUME}, which one of your volumes has")
         ask("delete", "volume", VOLUME, "--retention=0", *wait)
     if not any(map(takes_replicas, ask("nodes")["nodes"])):
@@ -54,7 +54,7 @@ def converge(params: Json, check_mode: bool) -> Json:
     try:
         ask("create", "volume", VOLUME, "--size=16Mi", "--thin", f"--allow-host={HOST}", *wait)
         replicas = len(ask("volumes", VOLUME)["volumes"][0]["replicaStates"])
-        run("kubectl-basalt", f"--config={CLI_CONFIG}", "verify", VOLUME, "--size=4MiB", f"--host-nqn={HOST}")
+        run("kubectl-basalt", f"--config={CLI_CONFIG}", "verify", VOLUME, "--size=4MiB")
     except BasaltError:
         with contextlib.suppress(BasaltError):
             ask("delete", "volume", VOLUME, "--retention=0")

@@ -98,5 +98,26 @@ pub(super) fn life_of_a_secret(cluster: &Cluster) {
     })
     .unwrap();
     kubectl(cluster, &["delete", "secret/db-1", "--namespace=kube-system"], "");
+    by_the_command_line(cluster);
     delete(cluster, "guarded");
+}
+
+/// Lets the plugin make the Secrets, for a host and for its own run.
+fn by_the_command_line(cluster: &Cluster) {
+    let hosts = |flag: &str, host: &str| -> Value {
+        let words = ["volume", "hosts", "guarded", flag, host, "--wait", "--output=json"];
+        serde_json::from_str(&cluster.basalt(&words).unwrap()).unwrap()
+    };
+    let allowed = hosts("--allow", HOST)["hosts"][0].take();
+    let file = ("dhchap", format!("host = {HOST}\nsecret = {}\n", allowed["key"].as_str().unwrap()));
+    assert_eq!([&[file][..], &[]].map(|files| gets_in(cluster, files)), [true, false]);
+    assert_eq!(allowed["commands"].as_array().unwrap().len(), 2, "{allowed}");
+    assert_eq!(hosts("--allow", HOST)["hosts"][0]["key"], allowed["key"], "a repetition shows the same key");
+
+    hosts("--allow", &format!("{HOST}@127.0.0.1"));
+    assert!(gets_in(cluster, &[]));
+    hosts("--deny", HOST);
+    cluster.basalt(&["verify", "guarded", "--size=64KiB", "--check-only"]).unwrap();
+    let left = ["get", "secrets", "--all-namespaces", "--field-selector=type=basalt.storage/host", "-oname"];
+    assert_eq!(kubectl(cluster, &left, ""), "");
 }

@@ -40,9 +40,14 @@ pub(super) fn volume(input: &Input<'_>) -> Result<Request, ActionError> {
         "writeCache": form.has("unsafe").then_some("Unsafe"),
         "size": size, "replicas": replicas, "thin": form.has("thin"),
         "encrypted": form.has("encrypted").then_some(true),
-        "allowedHosts": Vec::from_iter(form.list("hosts")),
     });
     Ok(Request::create(Kind::VOLUME, None, &name, spec))
+}
+
+/// Returns the command that admits the hosts of a new Volume object.
+pub(super) fn hosts(input: &Input<'_>) -> Result<Option<Request>, ActionError> {
+    let is_needed = input.state.has_kubernetes && input.form.list("hosts").next().is_some();
+    Ok(is_needed.then_some(super::volume::hosts(input, &input.name("name")?)))
 }
 
 /// Deletes a Volume object that has no data.

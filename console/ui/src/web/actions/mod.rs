@@ -22,6 +22,7 @@ use basalt_crds::{Size, is_object_name};
 use basalt_model::Replication;
 
 pub(super) use self::error::ActionError;
+pub use self::request::quoted;
 pub(super) use self::request::{Done, Request};
 pub(super) use self::subject::{Deleted, Subject};
 pub(super) use self::volume::{LIMITS, stem};
@@ -43,6 +44,8 @@ pub(super) struct Plan {
 enum Change {
     /// Request that depends on no further read.
     Ready(Request),
+    /// Creation of a volume, and of its hosts if that takes a second request.
+    NewVolume(Box<Request>, Option<Request>),
     Volume(volume::Change),
     Snapshot(snapshot::Change),
     Claim(creation::Claim),
@@ -102,6 +105,7 @@ impl Change {
     async fn requests(self, clients: &Clients) -> Result<Vec<Request>, ActionError> {
         Ok(vec![match self {
             Self::Ready(request) => request,
+            Self::NewVolume(volume, hosts) => return Ok([*volume].into_iter().chain(hosts).collect()),
             Self::Volume(change) => return change.requests(clients).await,
             Self::Snapshot(change) => change.request(clients).await?,
             Self::Claim(claim) => claim.request(clients.kube()?).await?,
@@ -123,7 +127,9 @@ impl Input<'_> {
             }
             ("add-disk", Subject::Node(it)) => return node::Disk::of(self, it).map(Change::Disk),
             ("create-claim", _) => return creation::Claim::of(self).map(Change::Claim),
-            ("create", _) => creation::volume(self)?,
+            ("create", _) => {
+                return Ok(Change::NewVolume(Box::new(creation::volume(self)?), creation::hosts(self)?));
+            }
             ("create-schedule", _) => schedule::create(self)?,
             ("bundle", _) => Request::BUNDLE,
             (_, Subject::Node(it)) => node::drain(self, it)?,

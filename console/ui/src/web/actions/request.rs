@@ -149,8 +149,8 @@ fn present(value: Value) -> Value {
 }
 
 /// Quotes a word for a POSIX shell, unless it needs no quotes.
-fn quoted(word: &str) -> Cow<'_, str> {
-    match word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_=.,:/@".contains(&byte)) {
+pub fn quoted(word: &str) -> Cow<'_, str> {
+    match word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_=.,:/@+".contains(&byte)) {
         true => word.into(),
         false => format!("'{}'", word.replace('\'', r"'\''")).into(),
     }

@@ -53,10 +53,6 @@ enum Verb {
         unconfirmed: Option<String>,
     },
     Limits(Value),
-    Hosts {
-        allowed: Vec<String>,
-        denied: Vec<String>,
-    },
     Delete,
 }
 
@@ -101,10 +97,6 @@ impl Change {
             }
             Verb::Replicas { count, .. } => change(&[("replicas", &count.to_string())]),
             Verb::Limits(limits) => change(&[("spec", &json!({"limits": limits}).to_string())]),
-            Verb::Hosts { allowed, denied } => {
-                let allowed = allowed.iter().map(|host| ("allow-host", &**host));
-                change(&Vec::from_iter(allowed.chain(denied.iter().map(|host| ("deny-host", &**host)))))
-            }
             Verb::Delete => Request::plugin(&["delete", "volume", name], &[]),
         }])
     }
@@ -135,7 +127,6 @@ impl Change {
             (Verb::Limits(limits), _) => {
                 merge(volume, json!({"limits": limits}), format!("The limits of {title} are set."))
             }
-            (Verb::Hosts { allowed, denied }, _) => hosts(volume, &allowed, &denied)?,
             (Verb::Grow(bytes), Some(claim)) => {
                 let notice = format!("Claim {title} asks for {}.", size(Bytes(bytes)));
                 merge(claim, json!({"resources": resources(bytes)}), notice)
@@ -188,10 +179,12 @@ impl Verb {
             "replicas" => Self::Replicas { count: input.replicas()?, unconfirmed: input.unconfirmed.clone() },
             "limits" => Self::Limits(limits(input)?),
             "hosts" => {
-                let [allowed, denied] =
-                    ["hosts", "deny"].map(|it| Vec::from_iter(form.list(it).map(str::to_owned)));
-                if denied.is_empty() { input.required("hosts").map(drop) } else { input.confirm() }?;
-                Self::Hosts { allowed, denied }
+                if form.list("deny").next().is_none() {
+                    input.required("hosts").map(drop)
+                } else {
+                    input.confirm()
+                }?;
+                Self::Plugin(hosts(input, volume.name.as_str()))
             }
             "delete" => {
                 input.confirm()?;
@@ -234,21 +227,10 @@ fn limits(input: &Input<'_>) -> Result<Value, ActionError> {
     Ok(limits)
 }
 
-/// Changes single entries of `spec.allowedHosts`, so that another user's change is not undone.
-fn hosts(volume: Found, allowed: &[String], denied: &[String]) -> Result<Request, ActionError> {
-    const PATH: &str = "/spec/allowedHosts";
-    let (listed, mut patch) = (volume.spec()["allowedHosts"].as_array(), Vec::new());
-    let mut hosts = listed.cloned().unwrap_or_default();
-    patch.extend(listed.is_none().then(|| json!({"op": "add", "path": PATH, "value": []})));
-    for host in denied {
-        let absent = || ActionError::Malformed { given: host.clone(), wanted: "in spec.allowedHosts" };
-        let index = hosts.iter().position(|it| it == host).ok_or_else(absent)?;
-        let path = format!("{PATH}/{index}");
-        patch.push(json!({"op": "test", "path": path, "value": hosts.remove(index)}));
-        patch.push(json!({"op": "remove", "path": path}));
-    }
-    let new = allowed.iter().filter(|host| hosts.iter().all(|it| it != *host));
-    patch.extend(new.map(|host| json!({"op": "add", "path": format!("{PATH}/-"), "value": host})));
-    let notice = format!("The hosts of {} are changed.", volume.name());
-    Ok(Request::patch(volume, patch.into(), notice))
+/// Returns the command that allows and denies the hosts of a form.
+pub(super) fn hosts(input: &Input<'_>, name: &str) -> Request {
+    let flags = [("hosts", "allow"), ("deny", "deny")]
+        .into_iter()
+        .flat_map(|(field, flag)| input.form.list(field).map(move |host| (flag, host)));
+    Request::plugin(&["volume", "hosts", name], &Vec::from_iter(flags))
 }

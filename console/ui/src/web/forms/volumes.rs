@@ -1,5 +1,7 @@
 //! Forms for volumes and claims.
 
+use std::collections::BTreeSet;
+
 use basalt_crds::format_bytes;
 use basalt_crds::limits::Limits;
 use basalt_model::{ReclaimPolicy, RevertRefusal, Volume};
@@ -14,11 +16,13 @@ use crate::web::actions::{LIMITS, stem};
 use crate::web::lists::{purpose, retention, snapshots_of};
 use crate::words::{ago, size};
 
-const HOSTS: &str = "Hosts to allow: NQNs or iSCSI names, or * for any";
+const HOSTS: &str = "Hosts to allow: NQNs or iSCSI names";
+const KEYS: &str = "Each new host gets a key, and the next page shows its connect command. For a host that cannot \
+    authenticate, write NAME@ADDRESS.";
 
 pub(super) fn create(Context { state, fields, .. }: &Context<'_>) -> Form {
     let explanation = html! {
-        "Creates a volume for hosts that connect by themselves."
+        "Creates a volume for hosts that connect by themselves. " (KEYS)
         @if state.has_kubernetes { " A pod needs " a href="action?do=create-claim" { "a claim" } " instead." }
     };
     let fields = html! {
@@ -182,9 +186,11 @@ fn limits(Context { fields, title, .. }: &Context<'_>, volume: &Volume) -> Form 
 }
 
 fn hosts(Context { fields, title, .. }: &Context<'_>, volume: &Volume) -> Form {
-    let explanation = html! { "A host that you remove loses the volume at once, so unmount it there first." };
-    let present = json!(volume.spec.allowed_hosts);
-    let present = Vec::from_iter(present.as_array().into_iter().flatten().map(text));
+    let explanation =
+        html! { (KEYS) " A host that you remove loses the volume at once, so unmount it there first." };
+    let with_secret = volume.attachments.secrets.values().map(|secret| secret.host.as_str());
+    let named = volume.spec.allowed_hosts.0.iter().map(|host| host.as_str());
+    let present = BTreeSet::from_iter(named.chain(with_secret));
     let fields = html! {
         (fields.text("hosts", HOSTS, "", present.is_empty()))
         @for host in &present { (fields.tick("deny", host, &format!("Remove {host}"), false)) }

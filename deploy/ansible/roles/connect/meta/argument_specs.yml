@@ -40,6 +40,13 @@ argument_specs:
       basalt_admin_host:
         description: Host of the cluster on which commands run. The default is the first member.
         type: str
+      basalt_connect_addresses:
+        description:
+          - Addresses from which the storage nodes see a host whose kernel cannot authenticate.
+          - The default is those of its interfaces.
+        type: list
+        elements: str
+        default: []
       basalt_connect_timeout:
         description: Longest wait for the paths of a volume, in seconds.
         type: int

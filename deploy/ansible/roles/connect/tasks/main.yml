@@ -30,10 +30,19 @@
 - name: Connect and disconnect volumes
   when: basalt_volumes | length > 0
   block:
+    - name: Read the host's key
+      when: basalt_nvme_host.key_file | default('') | length > 0
+      ansible.builtin.slurp:
+        src: "{{ basalt_nvme_host.key_file }}"
+      register: basalt_nvme_key
+      no_log: true
+
     # One host at a time, so that each sees the hosts that were allowed before it.
     - name: Allow the host on its volumes
       basalt.storage.connect_access:
         nqn: "{{ basalt_nvme_host.nqn }}"
+        key: "{{ basalt_nvme_key.content | default('') | b64decode | trim }}"
+        addresses: "{{ basalt_connect_addresses or basalt_nvme_host.addresses | default([]) }}"
         volumes: "{{ basalt_volumes }}"
         allow: true
       delegate_to: "{{ basalt_admin_host }}"

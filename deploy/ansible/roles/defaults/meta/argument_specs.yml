@@ -62,7 +62,8 @@ argument_specs:
       basalt_confirm_wipe:
         description:
           - The cluster's name. With it, the playbook C(uninstall) destroys all data.
-          - Without Kubernetes, it also lets C(remove_node) wipe disks, and C(remove_disk) destroy a pool's trash.
+          - It lets C(remove_node) and C(remove_disk) destroy the trash of what they remove.
+          - Without Kubernetes, it also lets C(remove_node) wipe disks.
         type: str
         default: ""
       basalt_manage_hosts:

@@ -24,11 +24,21 @@ argument_specs:
         type: bool
         default: true
       basalt_firewall:
-        description: Whether to open Basalt's ports, for all sources, where firewalld or ufw is on.
+        description: Whether to open Basalt's ports to the inventory's hosts, where firewalld or ufw is on.
         type: bool
         default: true
       basalt_firewall_ports:
         description: Further ports to open, such as C(4421/tcp).
+        type: list
+        elements: str
+        default: []
+      basalt_firewall_sources:
+        description: Addresses and networks outside the inventory to which the ports are opened too.
+        type: list
+        elements: str
+        default: []
+      basalt_pod_networks:
+        description: Networks of the pods. In Kubernetes, a host whose firewall is on needs them.
         type: list
         elements: str
         default: []

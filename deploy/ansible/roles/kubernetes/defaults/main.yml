@@ -24,7 +24,7 @@ basalt_default_class: false
 basalt_node_spec: {}
 basalt_smoke_test: true
 
-basalt_drain_arguments: [--delete-emptydir-data]
+basalt_drain_arguments: []
 basalt_disks_are_lost: false
 basalt_bundle_dir: basalt-support
 basalt_bundle_since: 24h

@@ -96,10 +96,12 @@ argument_specs:
         type: bool
         default: true
       basalt_drain_arguments:
-        description: Arguments of C(kubectl drain), beside C(--ignore-daemonsets) and C(--timeout).
+        description:
+          - Arguments of C(kubectl drain), beside C(--ignore-daemonsets) and C(--timeout).
+          - A node whose pods keep data in C(emptyDir) volumes is drained only with C(--delete-emptydir-data).
         type: list
         elements: str
-        default: [--delete-emptydir-data]
+        default: []
       basalt_disks_are_lost:
         description: Declares that the node or pool that is to be removed is dead, and will never return.
         type: bool

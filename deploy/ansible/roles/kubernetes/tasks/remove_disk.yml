@@ -16,6 +16,7 @@
     timeout: "{{ basalt_drain_timeout }}"
     node: "{{ basalt_kubernetes_leaving.name }}"
     disks_are_lost: "{{ basalt_disks_are_lost }}"
+    destroys_trash: "{{ basalt_confirm_wipe | string == basalt_cluster_name | string }}"
     disk: "{{ basalt_remove_disk }}"
     pools: "{{ basalt_kubernetes_leaving.pools }}"
   run_once: true

@@ -8,6 +8,7 @@
     timeout: "{{ basalt_drain_timeout }}"
     node: "{{ basalt_kubernetes_leaving.name }}"
     disks_are_lost: "{{ basalt_disks_are_lost }}"
+    destroys_trash: "{{ basalt_confirm_wipe | string == basalt_cluster_name | string }}"
   run_once: true
   delegate_to: "{{ basalt_kube_host }}"
   vars:

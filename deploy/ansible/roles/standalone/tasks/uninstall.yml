@@ -46,8 +46,8 @@
           add -e basalt_force_uninstall=true, after which their I/O waits.
       vars:
         basalt_used: >-
-          {{ basalt_listed.volumes | selectattr('allowedHosts')
-             + basalt_listed.volumes | rejectattr('allowedHosts') | selectattr('sockets') }}
+          {{ (basalt_listed.volumes | selectattr('allowedHosts') + basalt_listed.volumes | selectattr('hostSecrets')
+              + basalt_listed.volumes | selectattr('sockets')) | unique(attribute='name') }}
 
 - name: Stop all services
   basalt.storage.standalone_uninstall:

@@ -57,7 +57,7 @@ impl Phone<'_> {
         self.has_the_data("tap-clone");
         self.use_data("tap", "--seed=2", "--overwrite");
         self.open("volume?name=tap");
-        self.act("Hosts", &[("deny", "*"), ("confirm", "tap")], "remove");
+        self.act("Hosts", &[("deny", "*"), ("confirm", "tap")], "loses volume tap");
         self.browser.shows(".facts", "0 named hosts");
         self.act("Revert", &[], "kubectl basalt revert tap --to=tap-base");
         self.browser.shows("main .actions", "Undo the revert");
@@ -149,7 +149,7 @@ impl Phone<'_> {
     fn has_the_data(&mut self, name: &str) {
         online(self.cluster, name);
         self.open(&format!("volume?name={name}"));
-        self.act("Hosts", &[("hosts", "*")], "allowedHosts/-");
+        self.act("Hosts", &[("hosts", "*")], "any host may use");
         self.use_data(name, "--seed=1", "--check-only");
     }
 

@@ -60,6 +60,9 @@ pub(crate) fn the_page_and_top_need_no_kubernetes() {
     act("clone", &disk, "name=twin&snapshot=base");
     let twin = id("twin");
     act("hosts", &disk, "deny=*&confirm=disk");
+    act("hosts", &disk, "hosts=nqn.2014-08.org.example:a");
+    shows("?done=5", "-q nqn.2014-08.org.example:a --ctrl-loss-tmo=-1 --dhchap-secret=DHHC-1:");
+    act("hosts", &disk, "deny=nqn.2014-08.org.example:a&confirm=disk");
     act("revert", &disk, "snapshot=base");
     shows("volume?name=disk", "Undo the revert");
     act("delete", &twin, "confirm=twin");

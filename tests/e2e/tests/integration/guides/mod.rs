@@ -110,8 +110,6 @@ fn after_first_steps() -> Reader {
 
 /// Checks that a volume holds the pattern that `up` wrote to the example volume.
 fn has_the_data_of_up(reader: &Reader, volume: &str) {
-    reader
-        .run(&format!(r#"kubectl patch bv {volume} --type=merge -p '{{"spec":{{"allowedHosts":["*"]}}}}'"#));
     reader.wait_until_ready();
     reader.run(&format!("kubectl basalt verify {volume} --check-only"));
 }
