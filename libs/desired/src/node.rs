@@ -48,6 +48,9 @@ pub struct DesiredNode {
     /// True once pools are to allocate by chunk. Release 0.2.0 cannot open such a pool.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allocate_by_chunk: bool,
+    /// True once pools are to log the checksums of lone replicas. Release 0.3.0 cannot write such a pool.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub log_checksums: bool,
     /// Sockets for virtual machines, one per volume at most. A socket that is not listed is closed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sockets: Vec<DesiredSocket>,

@@ -62,6 +62,8 @@ const COPIES: &str =
 /// Planted bugs that no run of the simulator can find, each with the reason.
 pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
     ("lvol-cached-data-taken-for-durable", FOUND_BY_SYNCS),
+    ("lvol-checksum-log-not-durable", FOUND_BY_CHECKSUMS),
+    ("lvol-checksum-records-not-voided", FOUND_BY_CHECKSUMS),
     ("lvol-chunks-reused-beside-damage", FOUND_BY_CHUNKS),
     ("lvol-closed-before-merge", FOUND_BY_CHECKSUMS),
     ("lvol-compaction-before-commit", FOUND_BY_MOVES),
@@ -89,11 +91,13 @@ pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
         "no disk of the simulation is exchanged for a copy; the tests of dataplane/block/lvol find it",
     ),
     ("lvol-merge-drops-newer-entry", FOUND_BY_CHECKSUMS),
+    ("lvol-overwritten-before-log", FOUND_BY_CHECKSUMS),
     ("lvol-purge-not-committed", FOUND_BY_CRASHES),
     ("lvol-raise-not-committed", FOUND_BY_CRASHES),
     ("lvol-region-closed-before-flush", FOUND_BY_CRASHES),
     ("lvol-region-not-marked", FOUND_BY_CRASHES),
     ("lvol-replay-lacks-pages", FOUND_BY_CHUNKS),
+    ("lvol-replica-not-covered", FOUND_BY_CHECKSUMS),
     ("lvol-reservation-ignored", FOUND_BY_CHUNKS),
     ("lvol-return-not-committed", FOUND_BY_CRASHES),
     ("lvol-running-flush-counts", FOUND_BY_SYNCS),

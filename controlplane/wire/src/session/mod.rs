@@ -56,6 +56,7 @@ pub fn encode_desired(desired: &DesiredNode) -> proto::DesiredState {
         node_name: desired.node.clone(),
         unsafe_no_iommu: desired.unsafe_no_iommu,
         allocate_by_chunk: desired.allocate_by_chunk,
+        log_checksums: desired.log_checksums,
         unchanged: Vec::new(),
         sockets: desired.sockets.iter().map(socket::encode_order).collect(),
         cores: desired.cores.as_ref().map(|cores| match cores {
@@ -98,6 +99,7 @@ pub fn decode_desired(state: proto::DesiredState, index: u64) -> Result<DesiredN
         reservations: reservations.transpose()?,
         unsafe_no_iommu: state.unsafe_no_iommu,
         allocate_by_chunk: state.allocate_by_chunk,
+        log_checksums: state.log_checksums,
         sockets: state.sockets.into_iter().map(socket::decode_order).collect::<Result<_, _>>()?,
         former_access: BTreeMap::new(),
     })

@@ -73,6 +73,7 @@ fn desired() -> DesiredNode {
         unsafe_no_iommu: true,
         sockets: vec![socket_order(id)],
         allocate_by_chunk: true,
+        log_checksums: true,
         former_access: Default::default(),
     }
 }

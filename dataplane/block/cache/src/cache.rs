@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::fmt;
+use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
@@ -34,9 +35,14 @@ pub trait Anchor {
     /// request touches the reserved bytes of disk 0 meanwhile.
     fn store(&self, label: Option<Label>) -> Stored<'_>;
 
-    /// Bytes at the start of each slow disk that are never cached; a multiple of 4 KiB.
+    /// Bytes at the start of each slow disk in which a label may lie; a multiple of 4 KiB.
     fn reserved_bytes(&self) -> u64 {
         0
+    }
+
+    /// True if a request for these bytes of a slow disk is never cached. It must be wherever a label may lie.
+    fn is_uncached(&self, bytes: Range<u64>) -> bool {
+        bytes.start < self.reserved_bytes()
     }
 
     /// Sets the label in data that begins in the reserved bytes of disk 0. Writes get the current label, and

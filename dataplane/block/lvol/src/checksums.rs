@@ -19,8 +19,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use basalt_bdev::IoError;
 use basalt_clock::planted;
 use basalt_dma::{Payload, crc32c};
+use basalt_reactor::Handle;
 
 use crate::id::PoolId;
+use crate::layout::checksum_log::SectorSums;
 use crate::layout::checksums::{DISK_UNITS, Entry, SECTOR_BYTES};
 use crate::layout::{DISKS_MAX, PAGE_BYTES};
 use cache::PageCache;
@@ -41,6 +43,8 @@ pub struct Findings {
 #[derive(Debug)]
 pub(crate) struct Checksums {
     pub(crate) cache: PageCache,
+    /// True once the pool's checksum log takes records.
+    pub(crate) is_logging: AtomicBool,
     /// Units that have failed their checksums, by disk.
     pub(crate) mismatches: [AtomicU64; DISKS_MAX],
     /// Counter of the events that may change the suspects of a volume.
@@ -109,6 +113,7 @@ impl Checksums {
         let poison = u128::from_le_bytes(pool.to_bytes()) ^ u128::from_le_bytes(*b"BASALT-LOST-DATA");
         Self {
             cache: PageCache::new(CHECKSUM_MEMORY_DEFAULT),
+            is_logging: AtomicBool::new(false),
             mismatches: std::array::from_fn(|_| AtomicU64::new(0)),
             changes: AtomicU64::new(0),
             verifier_reads_begun: AtomicU64::new(0),
@@ -175,6 +180,22 @@ impl Checksums {
 /// CRC32C of a unit of zeroes.
 pub(crate) fn zeroes_crc() -> u32 {
     crc32c(&[0; PAGE_BYTES])
+}
+
+/// CRC32C of each sector of a unit.
+pub(crate) fn sector_sums(content: &[u8]) -> SectorSums {
+    std::array::from_fn(|nth| crc32c(&content[nth * SECTOR_BYTES..][..SECTOR_BYTES]))
+}
+
+/// Copies a payload that a guest may change during its write. `None` for any other.
+#[inline]
+fn private_copy(payload: &Payload, handle: &Handle) -> Option<Payload> {
+    let Payload::Lent(view) = payload else { return None };
+    view.still().is_none().then(|| {
+        let mut copy = handle.buffers().take_or_allocate(view.len());
+        view.copy_to(0, &mut copy);
+        copy.into()
+    })
 }
 
 /// Index of the disk that holds a unit.

@@ -101,6 +101,8 @@ pub(crate) struct DiskIo {
     pub(crate) device: Arc<dyn BlockDevice>,
     /// The same device for further channels. A flush would miss a write that does not pass through it.
     pub(crate) tracked: Arc<TrackedDisk>,
+    /// True if the device's own blocks are smaller than a unit, so that a power failure may tear one.
+    pub(crate) tears_units: bool,
     channel: AsyncChannel,
     block: BlockSize,
 }
@@ -112,7 +114,15 @@ impl DiskIo {
         let channel = tracked.open(handle).map_err(|error| fault(FaultCause::Open(error)))?;
         let channel = AsyncChannel::new(handle, channel);
         let block = disk.device.info().block_size();
-        Ok(Self { name: disk.name.clone(), device: Arc::clone(&disk.device), tracked, channel, block })
+        let tears_units = block < BlockSize::B4096;
+        Ok(Self {
+            name: disk.name.clone(),
+            device: Arc::clone(&disk.device),
+            tracked,
+            tears_units,
+            channel,
+            block,
+        })
     }
 
     /// Returns the same disk in blocks of `block`, which must not be smaller than its own.
@@ -121,7 +131,8 @@ impl DiskIo {
             return Ok(self);
         }
         let device = Arc::new(LargerBlocks::new(self.device, block));
-        Self::open(handle, &PoolDisk { name: self.name, device })
+        let larger = Self::open(handle, &PoolDisk { name: self.name, device })?;
+        Ok(Self { tears_units: self.tears_units, ..larger })
     }
 
     pub(crate) fn bytes(&self) -> u64 {

@@ -10,6 +10,7 @@
 
 mod address;
 mod allocation_bitmap;
+pub(crate) mod checksum_log;
 pub(crate) mod checksums;
 mod chunks;
 mod journal;
@@ -64,7 +65,8 @@ pub const EXTENT_BYTES_MAX: u64 = 1 << 20;
 pub const DISKS_MAX: usize = 64;
 /// Byte offsets of the two superblock slots.
 pub const SLOT_OFFSETS: [u64; 2] = [0, 512 << 10];
-/// End of the area for superblocks: journals begin there on a lead, metadata or extents on a member.
+/// End of the area for superblocks and the checksum log: journals begin there on a lead, metadata or extents
+/// on a member.
 pub const RESERVED_BYTES: u64 = 1 << 20;
 /// Version of the format that this code writes.
 pub const VERSION: u32 = 1;

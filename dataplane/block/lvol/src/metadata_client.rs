@@ -2,6 +2,7 @@
 //! reactor.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use basalt_bdev::IoError;
 use futures::SinkExt;
@@ -9,6 +10,7 @@ use futures::channel::{mpsc, oneshot};
 
 use crate::checksums::cache::Pinned;
 use crate::id::VolumeId;
+use crate::layout::checksum_log::LoggedWrite;
 use crate::layout::checksums::Entry;
 use crate::layout::{Chunk, ChunkAddress};
 
@@ -75,6 +77,8 @@ pub(crate) enum TableRequest {
     EndDeferred { first: u64, entries: Vec<Entry> },
     /// Opens the regions for coming writes to these bytes of the volume.
     Prepare { offsets: Vec<u64> },
+    /// Appends records to the checksum log. Without `durably` they may stay in the disk's cache.
+    Log { records: Vec<LoggedWrite>, durably: bool },
     /// Stores a page that the caller has pinned, durably.
     Store { page: u64 },
     /// Finds the volume's next suspects from this byte on.
@@ -112,6 +116,8 @@ pub(crate) enum MetadataResponse {
     /// Answer to [`MetadataRequest::LoadMapped`]: nothing is mapped from the extent up to this one.
     UnmappedUntil(u64),
     Pinned(Pinned),
+    /// Answer to [`TableRequest::Log`]: a token that keeps the records in the log.
+    Logged(#[allow(dead_code, reason = "held for its drop")] Arc<()>),
     Suspects(SuspectRuns),
 }
 

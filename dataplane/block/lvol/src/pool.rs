@@ -17,15 +17,18 @@
 //! | `allocation`, `reservations`, `metadata_room`, `expendable`, `disk_choice` | who may take which space |
 //! | `compaction` | how the space of dead chunks comes back |
 //! | `checksum_table`, `regions`, `integrity`, `suspects` | checksums of data |
+//! | `checksum_log`, `coverage` | how these survive a crash |
 //! | `inspect`, `scrub`, `usage`, `accounting` | health |
 
 mod accounting;
 mod allocation;
 mod changes;
 mod checkpoint;
+mod checksum_log;
 mod checksum_table;
 mod client;
 mod compaction;
+mod coverage;
 mod create;
 mod deletion;
 mod disk_choice;
@@ -106,7 +109,9 @@ use crate::metadata_client::{MetadataCall, MetadataClient};
 use crate::page_allocator::{PageAllocator, PageGuard};
 use crate::pool_shared::PoolShared;
 use crate::volume::LogicalVolume;
+use checksum_log::ChecksumLog;
 use compaction::Backlog;
+use coverage::{Coverage, Exposed};
 use record_pages::RecordPages;
 use regions::Regions;
 use salvaged_pages::RetainedPages;
@@ -147,6 +152,8 @@ struct Inner {
     awaiting_extents: Cell<u32>,
     scrub: RefCell<ScrubStatus>,
     regions: Regions,
+    log: ChecksumLog,
+    exposed: RefCell<Exposed>,
     /// Held while the checksum table is extended or deleted.
     table_lock: GroupCommitLock,
     /// Operations that are about to need the table.
@@ -205,6 +212,7 @@ struct VolumeData {
     /// True for a thick volume that is about to be deleted, and so has no reservation.
     is_waived: bool,
     checksums: Arc<Switch>,
+    coverage: Rc<Coverage>,
     walked: Walked,
 }
 
@@ -344,6 +352,7 @@ impl VolumeData {
     fn new(record: VolumeRecord, map: ExtentMap, page: Option<Rc<StoredPage>>) -> Self {
         Self {
             checksums: Arc::new(Switch::new(record.checksums)),
+            coverage: Rc::default(),
             walked: Walked::default(),
             record,
             map,

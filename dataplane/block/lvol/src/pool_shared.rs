@@ -10,6 +10,7 @@ use basalt_bdev::{BlockSize, DeviceStats, Lba};
 use fnv::FnvHasher;
 
 use crate::checksums::Checksums;
+use crate::disk::DiskIo;
 use crate::extent_changes::ExtentChanges;
 use crate::grace_period::GracePeriods;
 use crate::id::PoolId;
@@ -22,7 +23,14 @@ use crate::tracked_disk::TrackedDisk;
 pub(crate) struct MappedDisk {
     pub(crate) device: Arc<TrackedDisk>,
     /// In bytes.
-    pub(crate) data_offset: u64,
+    data_offset: u64,
+    tears_units: bool,
+}
+
+impl MappedDisk {
+    pub(crate) fn of(io: &DiskIo, data_offset: u64) -> Self {
+        Self { device: Arc::clone(&io.tracked), data_offset, tears_units: io.tears_units }
+    }
 }
 
 /// Shared state of one pool.
@@ -44,6 +52,8 @@ pub(crate) struct PoolShared {
     disks: RwLock<Vec<Option<MappedDisk>>>,
     /// First block of extent 0 of each disk.
     data_starts: [AtomicU64; DISKS_MAX],
+    /// Bits of the disks on which a power failure may tear a unit.
+    tearing_disks: AtomicU64,
 }
 
 /// Leaf whose chunks compaction is moving, in whatever family. It is set before the batch's grace period, so
@@ -107,6 +117,7 @@ impl PoolShared {
             cache_lifetime: AtomicU64::new(0),
             disks: RwLock::default(),
             data_starts: std::array::from_fn(|_| AtomicU64::new(0)),
+            tearing_disks: AtomicU64::new(0),
         };
         disks.into_iter().for_each(|disk| shared.add_disk(disk));
         shared.allow_unflushed_groups(true);
@@ -144,8 +155,14 @@ impl PoolShared {
         if let Some(disk) = &disk {
             let start = self.block.blocks_in(disk.data_offset).0;
             self.data_starts[disks.len()].store(start, Ordering::Release);
+            self.tearing_disks.fetch_or(u64::from(disk.tears_units) << disks.len(), Ordering::Release);
         }
         disks.push(disk);
+    }
+
+    /// True if a power failure may tear a unit of a disk.
+    pub(crate) fn tears_units(&self, disk: usize) -> bool {
+        self.tearing_disks.load(Ordering::Acquire) & 1 << disk != 0
     }
 
     /// First block of extent 0 of a disk.

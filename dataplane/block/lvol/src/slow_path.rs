@@ -28,7 +28,7 @@ use crate::checksums::channel::CheckedChannel;
 use crate::checksums::checker::Checker;
 use crate::grace_period::InFlight;
 use crate::lazy_channels::LazyChannels;
-use crate::metadata_client::{MetadataRequest, MetadataResponse};
+use crate::metadata_client::{GrantedChunk, MetadataRequest, MetadataResponse};
 use crate::split_payload::SplitPayload;
 use crate::volume_shared::{Lookup, VolumeShared};
 use discard::Clearing;
@@ -242,16 +242,16 @@ impl SlowPath {
             at += blocks;
         }
         let written = payload.side_by_side(&runs, async |&(disk, lba, blocks), payload| {
-            self.write_to_disk(disk, lba, blocks, payload, fua).await
+            self.write_to_disk(&[], (disk, lba, blocks), payload, fua).await
         });
         written.await.map(|()| at)
     }
 
+    /// Writes blocks of a disk. `granted` has the chunks of the write's grant, if it has one.
     async fn write_to_disk(
         &self,
-        disk: usize,
-        lba: Lba,
-        blocks: u64,
+        granted: &[GrantedChunk],
+        (disk, lba, blocks): (usize, Lba, u64),
         payload: &mut SplitPayload,
         fua: bool,
     ) -> Result<(), IoError> {
@@ -259,7 +259,10 @@ impl SlowPath {
         let part = payload.take(self.bytes(blocks));
         let operation = Operation::Write { fua };
         let request = Request { tag: 0, operation, lba, blocks: BlockCount(blocks), payload: part };
-        let completion = channel.run(request).await;
+        let completion = match !granted.is_empty() && self.volume.logs_writes() {
+            true => Box::pin(self.checker.run_granted(disk, granted, request)).await,
+            false => channel.run(request).await,
+        };
         payload.put_done(completion.payload);
         completion.result
     }

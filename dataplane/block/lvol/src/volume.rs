@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use basalt_bdev::provider::{
     BlockDevice, Capabilities, Channel, DeviceInfo, DeviceState, EpochError, OpenError,
@@ -38,8 +38,17 @@ impl LogicalVolume {
         metadata: &MetadataClient,
         disks_used: u64,
         checksums: &Arc<Switch>,
+        is_logged: &Arc<AtomicBool>,
     ) -> Self {
-        let shared = VolumeShared::new(record, info_of(record, pool), pool, metadata, disks_used, checksums);
+        let shared = VolumeShared::new(
+            record,
+            info_of(record, pool),
+            pool,
+            metadata,
+            disks_used,
+            checksums,
+            is_logged,
+        );
         Self { shared: Arc::new(shared) }
     }
 

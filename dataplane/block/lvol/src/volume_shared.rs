@@ -53,6 +53,8 @@ pub(crate) struct VolumeShared {
     pub(crate) thick: bool,
     pub(crate) is_snapshot: bool,
     pub(crate) checksums: Arc<Switch>,
+    /// True unless other replicas vouch for its data.
+    is_logged: Arc<AtomicBool>,
     pub(crate) repairs: Repairs,
     /// Counters of [`crate::Findings`].
     pub(crate) found: AtomicU64,
@@ -70,6 +72,7 @@ impl VolumeShared {
         metadata: &MetadataClient,
         disks_used: u64,
         checksums: &Arc<Switch>,
+        is_logged: &Arc<AtomicBool>,
     ) -> Self {
         let shift = |bytes: u64| pool.block.blocks_in(bytes).0.ilog2();
         Self {
@@ -87,6 +90,7 @@ impl VolumeShared {
             thick: record.flags.thick,
             is_snapshot: record.flags.snapshot,
             checksums: Arc::clone(checksums),
+            is_logged: Arc::clone(is_logged),
             repairs: Repairs::default(),
             found: AtomicU64::new(0),
             adopted: AtomicU64::new(0),
@@ -94,6 +98,14 @@ impl VolumeShared {
             chunk_shift: shift(pool.extent_bytes / CHUNKS as u64),
             unit_shift: shift(UNIT_BYTES),
         }
+    }
+
+    /// Returns whether a write must log its checksums. Call it after the request has begun.
+    #[inline]
+    pub(crate) fn logs_writes(&self) -> bool {
+        self.checksums.records()
+            && self.is_logged.load(Ordering::SeqCst)
+            && self.pool.checksums.is_logging.load(Ordering::SeqCst)
     }
 
     /// Returns whether the extent map has a change that is not durable. A flush then needs the journal as

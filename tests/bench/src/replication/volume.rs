@@ -317,6 +317,7 @@ fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
         unsafe_no_iommu: false,
         sockets: Vec::new(),
         allocate_by_chunk: false,
+        log_checksums: true,
         former_access: Default::default(),
     }
 }

@@ -63,6 +63,7 @@ impl Script {
             unsafe_no_iommu: false,
             sockets: Vec::new(),
             allocate_by_chunk: false,
+            log_checksums: false,
             former_access: Default::default(),
         };
         Self { desired, checksums: false, chunks_from: u64::MAX, random }
@@ -71,9 +72,11 @@ impl Script {
     fn changed(&mut self) {
         self.desired.revision.index += 1 + self.random.below(5);
         self.desired.allocate_by_chunk |= self.desired.revision.index >= self.chunks_from;
+        self.desired.log_checksums = self.desired.allocate_by_chunk;
     }
 
-    /// Lets the seed decide when the pool begins to allocate by chunk: mostly at once, else later or never.
+    /// Lets the seed decide when the pool begins to allocate by chunk, and to log checksums: mostly at once,
+    /// else later or never.
     pub fn plan_chunks(&mut self, seed: u64) {
         match seed % 5 {
             3 => self.chunks_from = 10 + seed % 41,

@@ -64,6 +64,15 @@ fn nothing_new_is_stored_or_desired_below_level_20() {
 }
 
 #[test]
+fn pools_log_checksums_from_level_21_on() {
+    let mut played = Played::of_level(FeatureLevel::RELEASE_0_3, 1);
+    let before = played.state.desired(&node(0)).unwrap();
+    played.ask(Mutation::SetFeatureLevel { level: FeatureLevel::RELEASE_0_4 }).unwrap();
+    let after = played.state.desired(&node(0)).unwrap();
+    assert!(!before.log_checksums && after.log_checksums && after.revision > before.revision);
+}
+
+#[test]
 fn a_volume_takes_its_charge_and_those_of_its_snapshots_in_each_pool() {
     let mut played = Played::of(3);
     played.create(0, VolumeSpec { thin: true, ..replicated(2) }).unwrap();

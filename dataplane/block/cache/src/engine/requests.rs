@@ -71,9 +71,8 @@ impl Engine {
         let (slow, offset) = self.slow(access.bytes.start)?;
         self.await_grace_period(&slow).await;
         let whole_lines_end = slow.device.info().bytes() / LINE_BYTES * LINE_BYTES;
-        let may_fill = !access.is_uncached
-            && offset >= self.anchor.reserved_bytes()
-            && offset + (access.bytes.end - access.bytes.start) <= whole_lines_end;
+        let end = offset + (access.bytes.end - access.bytes.start);
+        let may_fill = !access.is_uncached && !self.anchor.is_uncached(offset..end) && end <= whole_lines_end;
         let (data, target): (&[u8], &mut [u8]) =
             if operation == Operation::Read { (&[], job.data_mut()) } else { (job.data(), &mut []) };
         let part = |bytes| Part { operation, bytes, data, slow: &slow, may_fill };

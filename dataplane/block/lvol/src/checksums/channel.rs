@@ -2,7 +2,7 @@
 //!
 //! The fast path takes whole units whose page of the table is in memory. A write locks its units and sets
 //! their entries. A read takes no lock, so a concurrent write can cause a mismatch: the [`Checker`] then
-//! reads again under the lock. It also runs all other requests, as tasks.
+//! reads again under the lock. It also runs all other requests, as tasks, and so all logged writes.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -17,8 +17,8 @@ use basalt_dma::{Payload, prefetch};
 use slab::Slab;
 
 use super::cache::{Pinned, UnitLock};
-use super::checker::Checker;
-use super::{Verdict, length};
+use super::checker::{Checker, Logging};
+use super::{Verdict, length, private_copy};
 use crate::layout::checksums::{Entry, PAGE_UNITS};
 use crate::layout::{PAGE_BYTES, UNIT_BYTES};
 
@@ -63,13 +63,9 @@ impl CheckedChannel {
             Payload::None if request.operation == Operation::Read => {
                 buffers.take(length(bytes.end - bytes.start)).map(Payload::Buffer)
             }
-            // A guest may change its memory during the write.
-            Payload::Lent(view) if view.still().is_none() => {
-                let mut copy = buffers.take_or_allocate(view.len());
-                view.copy_to(0, &mut copy);
-                Some(copy.into())
+            payload => {
+                private_copy(payload, &self.checker.handle).or_else(|| Some(mem::take(&mut request.payload)))
             }
-            _ => Some(mem::take(&mut request.payload)),
         };
         let tag = CHECKED | self.pending.vacant_key() as u64;
         let Some(payload) = payload else {
@@ -99,7 +95,7 @@ impl CheckedChannel {
         let pin = |write| checksums.cache.pin(page, write).inspect(|page| page.prefetch(units.start));
         match request.operation {
             Operation::Read => Some(Step::Read(pin(false)?, units)),
-            Operation::Write { .. } => {
+            Operation::Write { .. } if !self.checker.volume.logs_writes() => {
                 let mut lock = UnitLock::new(pin(true)?, units.start);
                 // The entry arrives from memory meanwhile.
                 let first = request.payload.page_checksum(0);
@@ -125,7 +121,8 @@ impl CheckedChannel {
     fn spawn(&self, mut request: Request) {
         let (checker, disk, done) = (Rc::clone(&self.checker), self.disk, Rc::clone(&self.done));
         drop(self.checker.handle.spawn(async move {
-            let result = checker.run(disk, &mut request).await;
+            let result =
+                checker.run(disk, &mut request, Logging::in_place(checker.volume.logs_writes())).await;
             done.borrow_mut().push(request.complete(result));
         }));
     }

@@ -3,6 +3,8 @@
 //! Only this code declares a unit bad, after a read under its lock. The entry of a bad unit survives a
 //! crash. So each change of it is stored before the lock is released, and after the data is durable.
 
+mod logged;
+
 use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,13 +14,16 @@ use std::time::Duration;
 
 use basalt_bdev::provider::{Channel, OpenError};
 use basalt_bdev::{AsyncChannel, IoError, Lba, Operation, Request};
+use basalt_clock::planted;
 use basalt_dma::{Buffer, Payload, crc32c};
 use basalt_reactor::Handle;
 use basalt_replica_wire::PageCheck;
 use futures::future::join;
 
+pub(crate) use self::logged::Logging;
 use super::cache::{Pinned, UnitLock};
 use super::{Checksums, Verdict, disk_of, length, zeroes_crc};
+use crate::layout::checksum_log::LoggedWrite;
 use crate::layout::checksums::{DISK_UNITS, Entry, PAGE_UNITS};
 use crate::layout::{PAGE_BYTES, UNIT_BYTES};
 use crate::lazy_channels::LazyChannels;
@@ -44,6 +49,8 @@ struct Claim {
     /// Changed units that are or were bad.
     to_store: Vec<u64>,
     has_new_suspects: bool,
+    /// Keeps the records of the write in the log until its entries are final.
+    logged: Option<MetadataResponse>,
 }
 
 impl Claim {
@@ -111,13 +118,18 @@ impl Checker {
     }
 
     /// Runs a request to a disk.
-    pub(super) async fn run(&self, disk: usize, request: &mut Request) -> Result<(), IoError> {
+    pub(super) async fn run(
+        &self,
+        disk: usize,
+        request: &mut Request,
+        logging: Logging<'_>,
+    ) -> Result<(), IoError> {
         let bytes = self.bytes_of(disk, request);
         if request.operation == Operation::Read {
             return self.read(bytes, &mut request.payload).await;
         }
         let mut pinned = None;
-        if self.may_defer(&bytes, request) {
+        if matches!(logging, Logging::Off) && self.may_defer(&bytes, request) {
             let units = units_of(&bytes);
             match self.call(TableRequest::BeginDeferred { units: units.clone() }).await? {
                 MetadataResponse::Pinned(page) => pinned = Some(page),
@@ -134,7 +146,7 @@ impl Checker {
         }
         // A unit that reads well again loses its flag first, or a crash during the write would condemn it.
         self.store_changes(&mut claim).await?;
-        let result = self.modify(&mut claim, bytes, request).await;
+        let result = self.modify(&mut claim, bytes, request, logging).await;
         result.and(self.release(claim).await)
     }
 
@@ -213,6 +225,16 @@ impl Checker {
     pub(crate) async fn set_entries(&self, first: u64, entries: &[(u64, Entry)]) -> Result<(), IoError> {
         let Some((last, _)) = entries.last() else { return Ok(()) };
         let mut claim = self.claim(first..first + last + 1, true).await?;
+        if self.volume.logs_writes() {
+            // The records of the copy would bless it.
+            let record = |(nth, new): &(u64, Entry)| LoggedWrite {
+                unit: first + nth,
+                old: None,
+                new: *new,
+                sectors: None,
+            };
+            claim.logged = self.log(entries.iter().map(record).collect(), true).await?;
+        }
         for (nth, entry) in entries {
             claim.set(first + nth, *entry);
         }
@@ -236,7 +258,9 @@ impl Checker {
     /// Writes a unit in place and durably, whoever shares it.
     pub(crate) async fn overwrite(&self, unit: u64, data: Buffer) -> Result<(), IoError> {
         let blocks = self.volume.pool.block.blocks_in(UNIT_BYTES);
-        self.run(disk_of(unit), &mut Request::write_durably(0, self.lba_of(unit), blocks, data)).await
+        let logging = Logging::in_place(self.checksums().is_logging.load(SeqCst));
+        self.run(disk_of(unit), &mut Request::write_durably(0, self.lba_of(unit), blocks, data), logging)
+            .await
     }
 
     /// True for a write of whole units, without poison, whose one page is not in memory.
@@ -311,6 +335,7 @@ impl Checker {
         claim: &mut Claim,
         bytes: Range<u64>,
         request: &mut Request,
+        logging: Logging<'_>,
     ) -> Result<(), IoError> {
         let units = units_of(&bytes);
         let (disk, zeroes) = (self.disk(units.start)?, Entry::trusted(zeroes_crc()));
@@ -346,8 +371,20 @@ impl Checker {
             let stays_unverified = !is_whole && matches!(check, Some(PageCheck::Unverified(_)));
             entries.push(if stays_unverified { Entry::UNKNOWN } else { self.checksums().entry_of(&content) });
         }
+        let mut records = match logging {
+            Logging::On(granted) => {
+                self.records_of(claim, (&bytes, &request.payload), &entries, granted).await
+            }
+            Logging::Off => Vec::new(),
+        };
+        if records.iter().any(|record| record.old.is_some()) && !planted!("lvol-overwritten-before-log") {
+            claim.logged = self.log(mem::take(&mut records), true).await?;
+        }
         claim.set_writing(true);
-        let result = self.pass_on(units.start, request).await;
+        // The records of a first write need only be as durable as its data, before the map names it.
+        let logged = self.log(records, request.operation.forces());
+        let (logged, result) = join(logged, self.pass_on(units.start, request)).await;
+        let result = result.and(logged.map(|token| claim.logged = claim.logged.take().or(token)));
         claim.set_writing(result != Err(IoError::Miscompare));
         result?;
         if units.clone().zip(&entries).any(|(unit, entry)| entry.is_bad() || claim.get(unit).is_bad()) {
@@ -425,7 +462,7 @@ impl Checker {
             let page = if write { self.pin(page, true).await? } else { self.load(page, false).await? };
             locks.push(lock_units(&self.handle, page, part).await);
         }
-        Ok(Claim { locks, to_store: Vec::new(), has_new_suspects: false })
+        Ok(Claim { locks, to_store: Vec::new(), has_new_suspects: false, logged: None })
     }
 
     /// Stores the changes of bad units. After a failure they stay flagged, so that the next write tries

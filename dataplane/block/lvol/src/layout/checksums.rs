@@ -24,6 +24,7 @@ pub(crate) const DISK_REGIONS: u64 = 1 << 30;
 pub(crate) const DISK_UNITS: u64 = DISK_REGIONS * REGION_UNITS;
 
 const CLOSED: &[u8; 8] = b"BSLTSHUT";
+const OPEN: &[u8; 8] = b"BSLTOPEN";
 
 /// Entry of one unit: its CRC32C in bits 0 to 31, then four bits of state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +130,20 @@ pub(crate) fn closed_mark(salt: u64, region: u64) -> Vec<u8> {
     let mut bytes = [*CLOSED, salt.to_le_bytes(), region.to_le_bytes()].concat();
     bytes.resize(PAGE_BYTES, 0);
     bytes
+}
+
+/// Page that marks a region as open, and names the checksum log if the pool has one.
+pub(crate) fn open_mark(salt: u64, region: u64, log: Option<u64>) -> Vec<u8> {
+    let fields = log.map(|log| [*OPEN, salt.to_le_bytes(), region.to_le_bytes(), log.to_le_bytes()]);
+    let mut bytes = fields.map_or_else(Vec::new, |fields| fields.concat());
+    bytes.resize(PAGE_BYTES, 0);
+    bytes
+}
+
+/// Id of the checksum log that a region's mark names.
+pub(crate) fn log_of_mark(salt: u64, region: u64, mark: &[u8]) -> Option<u64> {
+    let log = Some(u64::from_le_bytes(*mark.get(24..)?.first_chunk()?));
+    log.filter(|_| mark == open_mark(salt, region, log))
 }
 
 fn seal(sector: &[u8], salt: u64, number: u64) -> [u8; 8] {

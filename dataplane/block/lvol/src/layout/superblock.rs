@@ -38,8 +38,11 @@ const FEATURE_CACHE: u64 = 1 << 2;
 const RO_COMPAT_CHECKSUMS: u64 = 1 << 3;
 /// Incompat feature: the pool allocates by chunk.
 const INCOMPAT_CHUNKS: u64 = 1 << 4;
+/// Ro-compat feature: the pool logs checksums.
+const RO_COMPAT_CHECKSUM_LOG: u64 = 1 << 5;
 /// Feature bits that this code knows, by word.
-const KNOWN_RO_COMPAT: u64 = RO_COMPAT_REPLICAS | FEATURE_CACHE | RO_COMPAT_CHECKSUMS;
+const KNOWN_RO_COMPAT: u64 =
+    RO_COMPAT_REPLICAS | FEATURE_CACHE | RO_COMPAT_CHECKSUMS | RO_COMPAT_CHECKSUM_LOG;
 const KNOWN_INCOMPAT: u64 = INCOMPAT_KEYS | FEATURE_CACHE | INCOMPAT_CHUNKS;
 
 /// Byte map in docs/internals/disk-format.md, "Superblock".
@@ -239,6 +242,8 @@ pub struct Superblock {
     pub has_checksums: bool,
     /// Lead of a pool that allocates by chunk. A program without that would misread its maps.
     pub allocates_by_chunk: bool,
+    /// Lead of a pool that logs checksums. A program without the log would leave it stale.
+    pub logs_checksums: bool,
     /// The disk has an unknown ro-compat feature: the pool may be read and not changed.
     pub read_only: bool,
     /// Cache of the pool, on its lead. [`Superblock::encode`] leaves it out.
@@ -351,6 +356,7 @@ impl Superblock {
             has_checksums: raw.ro_compat.get() & RO_COMPAT_CHECKSUMS != 0,
             has_keys: raw.incompat.get() & INCOMPAT_KEYS != 0,
             allocates_by_chunk: raw.incompat.get() & INCOMPAT_CHUNKS != 0,
+            logs_checksums: raw.ro_compat.get() & RO_COMPAT_CHECKSUM_LOG != 0,
             read_only: raw.ro_compat.get() & !KNOWN_RO_COMPAT != 0,
             cache: ((raw.ro_compat.get() | raw.incompat.get()) & FEATURE_CACHE != 0).then_some(CacheLabel {
                 id: raw.cache_id,
@@ -390,7 +396,8 @@ impl Superblock {
             compat: U64::ZERO,
             ro_compat: U64::new(
                 if self.has_replicas { RO_COMPAT_REPLICAS } else { 0 }
-                    | if self.has_checksums { RO_COMPAT_CHECKSUMS } else { 0 },
+                    | if self.has_checksums { RO_COMPAT_CHECKSUMS } else { 0 }
+                    | if self.logs_checksums { RO_COMPAT_CHECKSUM_LOG } else { 0 },
             ),
             incompat: U64::new(
                 if self.has_keys { INCOMPAT_KEYS } else { 0 }
@@ -486,6 +493,7 @@ mod tests {
             has_keys: false,
             has_checksums: false,
             allocates_by_chunk: false,
+            logs_checksums: false,
             cache: None,
             read_only: false,
         }

@@ -45,7 +45,7 @@ impl State {
         }
     }
 
-    fn needs_table(&self) -> bool {
+    pub(super) fn needs_table(&self) -> bool {
         self.volumes.values().filter_map(Volume::data).any(|data| data.checksums.records())
     }
 }
@@ -59,6 +59,7 @@ impl Pool {
         if inner.with_room(|| inner.extend_table()).await? {
             inner.commit().await?;
         }
+        inner.start_log().await;
         Ok(guard)
     }
 

@@ -169,6 +169,7 @@ impl PoolClient {
         boot_id() -> Option<BootId> = view.boot_id();
         layout() -> DiskLayout = view.summary.layout;
         allocates_by_chunk() -> bool = view.summary.allocates_by_chunk;
+        logs_checksums() -> bool = view.summary.logs_checksums;
         last_checkpoint() -> u64 = view.summary.last_checkpoint;
         revision() -> Revision = view.summary.revision;
         health() -> PoolHealth = view.summary.health.clone();
@@ -206,6 +207,7 @@ impl PoolClient {
         add_disk(new: NewPoolDisk) -> Result<(), GrowError>;
         grow_disk(index: u32) -> Result<(), GrowError>;
         allocate_by_chunk() -> Done;
+        log_checksums() -> Done;
         create_volume(new: NewVolume) -> Device;
         snapshot(origin: VolumeId, new: NewSnapshot) -> Device;
         clone_snapshot(snapshot: VolumeId, new: NewVolume) -> Device;

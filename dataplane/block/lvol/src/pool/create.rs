@@ -60,6 +60,19 @@ impl Pool {
     /// The disk that was refused or failed. After a refusal nothing was written; after a fault the creation
     /// can be repeated.
     pub async fn create(handle: &Handle, new: NewPool) -> Result<Self, CreateError> {
+        Self::create_with(handle, new, true).await
+    }
+
+    /// Same as [`Self::create`], but release 0.3.0 can write the pool too. Until [`Self::log_checksums`], a
+    /// crash leaves all data of open regions unverified.
+    ///
+    /// # Errors
+    /// As for [`Self::create`].
+    pub async fn create_without_checksum_log(handle: &Handle, new: NewPool) -> Result<Self, CreateError> {
+        Self::create_with(handle, new, false).await
+    }
+
+    async fn create_with(handle: &Handle, new: NewPool, logs_checksums: bool) -> Result<Self, CreateError> {
         if new.disks.is_empty() || new.disks.len() > DISKS_MAX {
             return Err(CreateError::DiskCount(new.disks.len()));
         }
@@ -79,7 +92,7 @@ impl Pool {
             same_blocks(&disk.io, disks[0].io.block())?;
         }
         let pool = PoolId(random_uuid(handle));
-        write_pool(&new, pool, &disks).await?;
+        write_pool(&new, pool, &disks, logs_checksums).await?;
         drop(disks);
         let members = new.disks.into_iter().map(|disk| disk.disk).collect();
         Self::import(handle, new.cluster, members).await.map_err(|error| match error {
@@ -133,7 +146,12 @@ pub(super) fn same_blocks(disk: &DiskIo, pool: BlockSize) -> Result<(), MixedBlo
 }
 
 /// Writes the members with [`Role::MemberInCreation`], then the lead. The import makes them full members.
-async fn write_pool(new: &NewPool, pool: PoolId, disks: &[PreparedDisk]) -> Result<(), CreateError> {
+async fn write_pool(
+    new: &NewPool,
+    pool: PoolId,
+    disks: &[PreparedDisk],
+    logs_checksums: bool,
+) -> Result<(), CreateError> {
     for disk in disks.iter().filter(|disk| disk.wipe) {
         disk.io.remove_labels().await?;
     }
@@ -165,7 +183,7 @@ async fn write_pool(new: &NewPool, pool: PoolId, disks: &[PreparedDisk]) -> Resu
         lead.io.write(offset, &bytes).await?;
     }
     lead.io.flush().await?;
-    lead.io.write_superblock(&Superblock { root: Some(twin), ..superblock }).await?;
+    lead.io.write_superblock(&Superblock { root: Some(twin), logs_checksums, ..superblock }).await?;
     Ok(())
 }
 
@@ -191,6 +209,7 @@ pub(super) fn superblock_of(
         has_keys: false,
         has_checksums: false,
         allocates_by_chunk: false,
+        logs_checksums: false,
         cache: None,
         read_only: false,
     }

@@ -52,7 +52,7 @@ impl Pool {
         let superblock = Superblock { last_import, ..superblock };
         disk.io.write_superblock(&superblock).await?;
         let record = DiskRecord { last_import, ..disk.record() };
-        let mapped = MappedDisk { device: Arc::clone(&disk.io.tracked), data_offset: record.data_offset };
+        let mapped = MappedDisk::of(&disk.io, record.data_offset);
         let io = Rc::new(disk.io);
         inner.disks.borrow_mut().push(Some(Rc::clone(&io)));
         inner.records.borrow_mut().push(record);

@@ -10,6 +10,7 @@ use basalt_clock::{mark, planted};
 use basalt_reactor::Handle;
 
 use super::checkpoint::{DurableState, DurableVolume};
+use super::coverage::Exposed;
 use super::disk_discovery::DiscoveredDisk;
 use super::isolation::IsolationCauses;
 use super::metadata_image::{LoadedVolume, MetadataImage};
@@ -41,6 +42,7 @@ impl Pool {
         let image = MetadataImage::read(handle, cluster, disks).await?;
         let needs_checkpoint = image.needs_checkpoint();
         let pool = assemble(image, handle);
+        pool.inner.start_log().await;
         if pool.inner.state.borrow().read_only.is_some() {
             return Ok(pool);
         }
@@ -120,6 +122,8 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         awaiting_extents: Cell::new(0),
         scrub: RefCell::default(),
         regions: Default::default(),
+        log: Default::default(),
+        exposed: RefCell::default(),
         table_lock: GroupCommitLock::default(),
         table_users: Cell::new(0),
         enabling: GroupCommitLock::default(),
@@ -129,6 +133,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         growing: Cell::new(false),
     });
     inner.adopt_volumes(volumes, top.pages, &causes, read_only.is_some());
+    inner.exposed.replace(Exposed::of(&inner.state.borrow()));
     inner.mark_all_trashed();
     inner.hold_replaced(&replaced);
     inner.count_all_reservations();
@@ -139,7 +144,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
 
 fn mapped_disks(records: &[DiskRecord], present: &[Option<DiscoveredDisk>]) -> Vec<Option<MappedDisk>> {
     let mapped = |(disk, record): (&Option<DiscoveredDisk>, &DiskRecord)| {
-        Some(MappedDisk { device: Arc::clone(&disk.as_ref()?.io.tracked), data_offset: record.data_offset })
+        Some(MappedDisk::of(&disk.as_ref()?.io, record.data_offset))
     };
     present.iter().zip(records).map(mapped).collect()
 }

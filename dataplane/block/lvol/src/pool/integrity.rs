@@ -12,7 +12,6 @@ use futures::future::join_all;
 use futures::{StreamExt, stream};
 
 use super::metadata_server::reply;
-use super::quiesce::POLL_MAX;
 use super::regions::REGION_DEPTH;
 use super::{Inner, Pool, State, Volume, VolumeData};
 use crate::checksums::cache::SLOT_BYTES;
@@ -35,7 +34,7 @@ pub struct ChecksumStats {
     pub memory: u64,
     /// Pages that were read from the table.
     pub loads: u64,
-    /// Regions that a crash would leave unverified now.
+    /// Regions that are open: a crash would leave the exposed data in them unverified.
     pub open_regions: u64,
     /// Counter that moves when a volume may have gained suspects, or a scrub has settled some.
     pub changes: u64,
@@ -71,11 +70,7 @@ impl Pool {
         let Some(family) = family()? else { return Ok(()) };
         let _table = self.reserve_table().await?;
         inner.state.borrow_mut().unchecked(family).for_each(|data| data.checksums.start_recording());
-        inner.wait_grace_period().await;
-        let last = inner.state.borrow().grants.last();
-        while inner.state.borrow().grants.any_up_to(last) {
-            inner.handle.sleep(POLL_MAX).await;
-        }
+        inner.drain_writes().await;
         // All writes are recorded from here on. Older data may lie under the entries of a former owner.
         let mut extent = 0;
         while let Some((next, units)) = inner.next_unchecked(family, extent) {
@@ -131,7 +126,7 @@ impl Pool {
         Some((disk, start + unit % REGION_UNITS / PAGE_UNITS * PAGE_BYTES as u64 + sector_offset(unit)))
     }
 
-    /// Returns true if a volume's byte is mapped, and lies in a region that a crash would leave unverified.
+    /// Returns true if a volume's byte is mapped, and lies in an open region.
     #[must_use]
     pub fn is_in_open_region(&self, id: VolumeId, offset: u64) -> bool {
         let unit = self.inner.chunks_at(id, offset).and_then(|chunks| self.inner.unit_at(&chunks, offset));
@@ -171,6 +166,9 @@ impl Inner {
                 }
                 TableRequest::Prepare { offsets } => {
                     inner.prepare_writes(call.volume, &offsets).await.map(|()| MetadataResponse::Done)
+                }
+                TableRequest::Log { records, durably } => {
+                    inner.append_to_log(&records, durably).await.map(MetadataResponse::Logged)
                 }
                 TableRequest::Store { page } => {
                     inner.store_pinned(page).await.map(|()| MetadataResponse::Done)
@@ -239,11 +237,17 @@ impl Inner {
         while let Some(stored) = running.next().await {
             result.set(result.get().and(stored));
         }
-        result.get().map_err(|error: IoError| DiskFault {
+        result.get().map_err(|error| self.checksum_fault(error))?;
+        let regions = parts.iter().map(|units| units.start / REGION_UNITS).collect();
+        self.void_records(&regions).await.map_err(|error| self.checksum_fault(error))
+    }
+
+    pub(super) fn checksum_fault(&self, error: IoError) -> DiskFault {
+        DiskFault {
             disk: format!("of pool {}", self.name),
             operation: "write of checksums",
             source: error.into(),
-        })
+        }
     }
 
     pub(super) fn units_of(&self, run: &ExtentRun) -> Range<u64> {

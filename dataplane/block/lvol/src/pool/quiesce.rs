@@ -22,6 +22,16 @@ impl Inner {
         }
     }
 
+    /// Waits for every write that began before this call, with or without a grant. New ones go on.
+    pub(super) async fn drain_writes(&self) {
+        self.wait_grace_period().await;
+        let (last, mut interval) = (self.state.borrow().grants.last(), POLL_MIN);
+        while self.state.borrow().grants.any_up_to(last) {
+            self.handle.sleep(interval).await;
+            interval = (2 * interval).min(POLL_MAX);
+        }
+    }
+
     /// Waits for a grace period and for all open grants of a volume to end. The caller must prevent new
     /// grants.
     pub(super) async fn quiesce(&self, id: VolumeId) {

@@ -3,13 +3,14 @@
 //! Data and checksum cannot be written atomically. So a region is durably marked open before its first
 //! write. When it has been idle for a while, its pages are stored, the disks are flushed, and only then it is
 //! marked closed. The stored checksums of a closed region therefore fit its data. A region that is found
-//! open has its entries rewritten as untrusted before anything else changes in it.
+//! open has its entries [recovered](recovery) before anything else changes in it.
 //!
 //! A region's part of the table is written only under its lock. A page may be read without the lock, and is
 //! read again if a write came between.
 
 mod deferred;
 mod hot;
+mod recovery;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,7 @@ use crate::checksums::{disk_of, length};
 use crate::error::{DiskFault, FaultCause};
 use crate::layout::checksums::{
     Entries, Entry, PAGE_ENTRIES, REGION_PAGES, REGION_UNITS, closed_mark, decode_entries, encode_entries,
+    log_of_mark, open_mark,
 };
 use crate::layout::{DISKS_MAX, PAGE_BYTES};
 
@@ -68,6 +70,8 @@ struct Region {
     number: u64,
     lock: Mutex<()>,
     mark: Cell<Mark>,
+    /// Id of the checksum log that its mark on disk is known to name.
+    log: Cell<Option<u64>>,
     /// Counter of the writes that the owner has admitted.
     writes: Cell<u64>,
     /// Its value at the last poll.
@@ -250,12 +254,14 @@ impl Inner {
             // The pages tell which of them later writes can do without.
             let pages = async { if write { self.read_region(region).await.map(Some) } else { Ok(None) } };
             let (mark, pages) = join(self.read_table(region.number, REGION_PAGES, 1), pages).await;
-            let is_closed = mark? == closed_mark(self.table_salt(), region.number);
+            let (mark, salt) = (mark?, self.table_salt());
+            let is_closed = mark == closed_mark(salt, region.number);
+            region.log.set(log_of_mark(salt, region.number, &mark));
             region.mark.set(if is_closed { Mark::Closed } else { Mark::Unclean });
             found = pages?;
         }
         if region.mark.get() == Mark::Unclean && (write || self.may_write_table()) {
-            match self.distrust_stored(region, found).await {
+            match self.recover_stored(region, found).await {
                 Ok(()) => region.mark.set(Mark::Uncertain),
                 Err(error) if write => return Err(error),
                 Err(_) => {}
@@ -264,23 +270,40 @@ impl Inner {
         if write && region.mark.get() != Mark::Open {
             region.mark.set(Mark::Uncertain);
             if !planted!("lvol-region-not-marked") {
-                self.write_table(region.number, REGION_PAGES, &[0; PAGE_BYTES], true).await?;
+                self.write_open_mark(region).await?;
             }
             region.mark.set(Mark::Open);
+        }
+        if region.mark.get() == Mark::Uncertain
+            && self.log.id().is_some_and(|id| region.log.get() != Some(id))
+        {
+            // The owner may store entries here next. After a failure a crash costs them their trust.
+            self.write_open_mark(region).await.ok();
         }
         Ok(())
     }
 
-    /// Rewrites the stored entries of a region as untrusted. They are read unless they were `found` already.
-    async fn distrust_stored(&self, region: &Region, found: Option<Pages>) -> Result<(), IoError> {
+    async fn write_open_mark(&self, region: &Region) -> Result<(), IoError> {
+        let log = self.log.id();
+        region.log.set(None);
+        let mark = open_mark(self.table_salt(), region.number, log);
+        self.write_table(region.number, REGION_PAGES, &mark, true).await.map(|()| region.log.set(log))
+    }
+
+    /// Recovers the stored entries of a region, durably. They are read unless they were `found` already.
+    async fn recover_stored(&self, region: &Region, found: Option<Pages>) -> Result<(), IoError> {
         let mut pages = match found {
             Some(pages) => pages,
             None => self.read_region(region).await?,
         };
         let mut has_changed = pages.is_empty();
         pages.resize_with(length(REGION_PAGES), || Box::new([Entry::UNKNOWN; PAGE_ENTRIES]));
-        pages.iter_mut().for_each(|entries| has_changed |= distrust(entries));
-        if has_changed { self.store_pages(region.pages().start, &pages, false).await } else { Ok(()) }
+        for (number, entries) in region.pages().zip(&mut pages) {
+            let before = entries.clone();
+            self.recover_page(region, number, entries).await;
+            has_changed |= *entries != before;
+        }
+        if has_changed { self.store_pages(region.pages().start, &pages, true).await } else { Ok(()) }
     }
 
     /// Reads all pages of a locked region. The result is empty if they are missing or unreadable.
@@ -318,7 +341,7 @@ impl Inner {
         };
         let mut entries = self.decode_page(region, number, &bytes);
         if region.mark.get() == Mark::Unclean {
-            distrust(&mut entries);
+            self.recover_page(region, number, &mut entries).await;
         }
         if let Some(slot) = self.vacate(Some(region.number), number).await? {
             self.regions.loads.update(|loads| loads + 1);
@@ -376,6 +399,7 @@ impl Inner {
                 handle.sleep(IDLE_POLL).await;
                 let Some(pool) = Weak::upgrade(&pool) else { return };
                 pool.close_idle().await;
+                pool.start_trim();
                 if pool.regions.watched.borrow().is_empty() {
                     return pool.regions.is_polling.set(false);
                 }
@@ -425,18 +449,22 @@ impl Inner {
         let stored: Vec<_> =
             stored.buffer_unordered(REGION_DEPTH).filter_map(std::future::ready).collect().await;
         let needed = stored.iter().fold(0, |all, (.., disks)| all | disks);
-        let flushes = (0..DISKS_MAX).filter(|index| needed & 1 << *index != 0).map(async |index| {
-            let disk = self.disk(index)?;
-            (planted!("lvol-region-closed-before-flush") || disk.flush().await.is_ok())
-                .then_some(1_u64 << index)
-        });
-        let durable: u64 = join_all(flushes).await.into_iter().flatten().sum();
+        let durable =
+            if planted!("lvol-region-closed-before-flush") { needed } else { self.flush_some(needed).await };
         let flushed = stored.iter().filter(|(.., disks)| disks & !durable == 0);
         stream::iter(flushed)
             .for_each_concurrent(REGION_DEPTH, |(region, writes, disks)| {
                 self.mark_closed(region, *writes, *disks != 0)
             })
             .await;
+    }
+
+    /// Flushes the disks with these bits, and returns the bits of those that have succeeded.
+    async fn flush_some(&self, disks: u64) -> u64 {
+        let flushes = (0..DISKS_MAX)
+            .filter(|index| disks & 1 << *index != 0)
+            .map(async |index| self.disk(index)?.flush().await.is_ok().then_some(1_u64 << index));
+        join_all(flushes).await.into_iter().flatten().sum()
     }
 
     async fn mark_closed(&self, region: &Region, writes: u64, is_flushed: bool) {
@@ -446,6 +474,7 @@ impl Inner {
                 return;
             }
             region.mark.set(Mark::Uncertain);
+            region.log.set(None);
             let mark = closed_mark(self.table_salt(), region.number);
             if self.write_table(region.number, REGION_PAGES, &mark, true).await.is_err() {
                 return;
@@ -462,7 +491,7 @@ impl Inner {
         1 << disk_of(region * REGION_UNITS) | self.locate_region(region).map_or(0, |(disk, _)| 1 << disk)
     }
 
-    fn may_write_table(&self) -> bool {
+    pub(super) fn may_write_table(&self) -> bool {
         self.state.borrow().read_only.as_ref().is_none_or(|reason| reason.is_resumable())
     }
 
@@ -490,14 +519,7 @@ impl Inner {
     }
 }
 
-/// Ends the trust in entries, and returns whether one has changed.
-fn distrust(entries: &mut Entries) -> bool {
-    let before = *entries;
-    *entries = before.map(Entry::doubted);
-    *entries != before
-}
-
-fn io_error(fault: DiskFault) -> IoError {
+pub(super) fn io_error(fault: DiskFault) -> IoError {
     match fault.source {
         FaultCause::Io(error) => error,
         FaultCause::Open(_) => IoError::DeviceGone,

@@ -126,6 +126,9 @@ impl Pool {
 
     /// Stores the record of a replica durably, as a rule with one write. The future must run to its end.
     ///
+    /// A replica is *lone* unless its record names another one as in sync. Before such a record is stored,
+    /// the replica's checksums are made durable, and its writes are logged from then on.
+    ///
     /// # Errors
     /// The reason why not. The disk may hold the old record or the new one.
     pub async fn store_member_record(&self, id: VolumeId, stored: StoredRecord) -> Result<(), VolumeError> {
@@ -133,15 +136,24 @@ impl Pool {
         let lock = inner.record_lock(id)?;
         let _held = lock.lock().await;
         inner.check_writable()?;
-        inner.state.borrow_mut().ready_mut(id).ok_or(VolumeError::NotFound(id))?.membership_mut()?;
+        let (coverage, has_peers) = {
+            let mut state = inner.state.borrow_mut();
+            let data = state.ready_mut(id).ok_or(VolumeError::NotFound(id))?;
+            data.membership_mut()?;
+            (Rc::clone(&data.coverage), data.has_peers_in(&stored))
+        };
+        if !has_peers {
+            inner.cover(id).await?.ok_or(VolumeError::NotFound(id))?.stay();
+        }
         match inner.record_pages(id).filter(|pages| pages.sound.get()) {
             Some(pages) if planted!("member-record-not-persisted") => {
                 pages.stored.replace(stored);
-                Ok(())
             }
-            Some(pages) => inner.write_record(&pages, stored, true).await,
-            None => inner.replace_record_pages(id, stored, |_| ()).await,
+            Some(pages) => inner.write_record(&pages, stored, true).await?,
+            None => inner.replace_record_pages(id, stored, |_| ()).await?,
         }
+        coverage.note_record(has_peers);
+        Ok(())
     }
 
     /// True if completed writes may be lost before a flush.

@@ -137,11 +137,13 @@ impl Inner {
         new: NewSnapshot,
     ) -> Result<Arc<LogicalVolume>, VolumeError> {
         let id = new.id;
+        let covered = self.cover(origin).await?;
         self.with_room(|| self.freeze(origin, new.clone())).await?;
         if !planted!("lvol-snapshot-without-grace") {
             self.quiesce(origin).await;
         }
         let shared = self.share_map(origin, id);
+        drop(covered);
         self.retry_waiting(origin);
         shared?;
         if !planted!("lvol-snapshot-not-committed") {

@@ -52,6 +52,7 @@ impl Pool {
         order: PurgeOrder,
     ) -> Result<(), VolumeError> {
         let inner = &self.inner;
+        let _covered = inner.cover(id).await?;
         match inner.with_room(|| inner.begin_trashing(id, generation, order)).await {
             Ok(Trashing::Done) => return Ok(()),
             Ok(Trashing::Damaged) | Err(VolumeError::MetadataFull) => {

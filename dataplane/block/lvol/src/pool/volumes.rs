@@ -552,7 +552,14 @@ impl Inner {
 
     /// Makes the device of a volume.
     pub(super) fn device_of(&self, data: &VolumeData) -> Arc<LogicalVolume> {
-        Arc::new(LogicalVolume::new(&data.record, &self.shared, &self.metadata, data.disks, &data.checksums))
+        Arc::new(LogicalVolume::new(
+            &data.record,
+            &self.shared,
+            &self.metadata,
+            data.disks,
+            &data.checksums,
+            &data.coverage.is_logged,
+        ))
     }
 
     /// Zeroes new extents of a volume durably.

@@ -169,7 +169,8 @@ impl SlowPath {
                 return self.write_filled(first, part, payload, fua).await;
             }
             let lba = self.volume.lba_of(first.destination(), part.start % self.volume.chunk_blocks());
-            self.write_to_disk(first.destination().disk(), lba, part.end - part.start, payload, fua).await
+            self.write_to_disk(chunks, (first.destination().disk(), lba, part.end - part.start), payload, fua)
+                .await
         });
         written.await
     }
@@ -266,7 +267,8 @@ impl SlowPath {
     ) -> Result<(), IoError> {
         let (to, Fill { blocks, buffer, entries }) = (granted.destination(), fill);
         let lba = self.volume.lba_of(to, blocks.start);
-        self.disk(to.disk())?.write(lba, BlockCount(blocks.end - blocks.start), buffer, fua).await?;
+        let place = (to.disk(), lba, blocks.end - blocks.start);
+        self.write_to_disk(&[*granted], place, &mut SplitPayload::of(buffer.into()), fua).await?;
         self.checker.set_entries(self.volume.pool.first_unit(to), &entries).await
     }
 

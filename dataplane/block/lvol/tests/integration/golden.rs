@@ -474,3 +474,31 @@ fn a_pool_that_allocates_by_chunk_is_read() {
         }
     });
 }
+
+/// Makes an open region whose new checksums are only in the log: of a first write, and of an overwrite.
+async fn logged(handle: Handle, pool: Pool) {
+    let device = pool.create_volume(NewVolume { checksums: true, ..thin(1, MIB) }).await.unwrap();
+    let bytes = Bytes::open(&handle, &*device);
+    bytes.write_durably(0, &[1; 3 * PAGE]).await.unwrap();
+    bytes.write_durably(4096, &[2; 2 * PAGE]).await.unwrap();
+}
+
+#[test]
+fn the_checksum_log_is_read() {
+    let image = golden("v1-checksum-log.pages", logged);
+    run(12, |handle| async move {
+        assert_eq!(image[16 + 32], 1 << 5 | 1 << 3, "the ro-compat bits");
+        let disks = disks_of(&handle, &image, DISKS).await;
+        let pool = Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap();
+        let Some(VolumeStatus::Ready(_, device)) = pool.volume(volume_id(1)) else { panic!("served") };
+        // The first page stays, the second is torn, and the third rots.
+        let (disk, offset) = pool.locate_data(volume_id(1), 4096).unwrap();
+        Bytes::open(&handle, &*disks[disk]).write(offset, &[1; 2048]).await.unwrap();
+        flip(&handle, &*disks[disk], offset + 4096).await;
+        let [first, torn, last] =
+            [[1, 1], [1, 2], [2, 2]].map(|halves| crc32c(halves.map(|byte| [byte; 2048]).as_flattened()));
+        let expected =
+            vec![PageCheck::Verified(first), PageCheck::Verified(torn), PageCheck::Bad(Some(last))];
+        assert_eq!(device.verifier(&handle).verify(0..3 * 4096).await, Ok(expected));
+    });
+}

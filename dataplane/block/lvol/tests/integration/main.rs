@@ -17,6 +17,7 @@ mod features;
 mod file;
 mod full;
 mod golden;
+mod members;
 mod model;
 mod pool;
 mod rot;

@@ -11,9 +11,9 @@
 //! This module knows no volumes: its caller withdraws them before a pool closes.
 
 mod cache;
-mod chunks;
 mod disk_health;
 mod entry;
+mod features;
 mod growth;
 mod open;
 mod open_error;
@@ -154,7 +154,7 @@ impl Pools {
 
     /// True if a pool is not open, or differs from its desired state.
     pub(crate) fn is_pending(&self, wanted: &DesiredPool, desired: &DesiredNode) -> bool {
-        let is_to_switch = |pool: &PoolClient| chunks::is_to_switch(pool, desired);
+        let is_to_switch = |pool: &PoolClient| features::is_to_switch(pool, desired);
         self.entry(&wanted.name)
             .is_none_or(|entry| entry.is_pending(wanted) || entry.pool.as_ref().is_some_and(is_to_switch))
     }
@@ -216,7 +216,7 @@ impl Pools {
         let problem = growth::grow_disks(&pool).await;
         self.prepare(name, &pool, desired).await;
         let unallocated = self.allocate(&pool).await.err();
-        let unswitched = chunks::switch(name, &pool, desired).await.err();
+        let unswitched = features::switch(name, &pool, desired).await.err();
         let entry = PoolEntry {
             pool: Some(pool.clone()),
             disks: reports,
@@ -236,7 +236,7 @@ impl Pools {
     }
 
     /// Reconciles the cache of an open pool, adds new disks, preallocates its metadata, and switches it to
-    /// allocation by chunk. Fails with one of the problems.
+    /// new features. Fails with one of the problems.
     pub(crate) async fn grow(
         &self,
         pool: &PoolClient,
@@ -261,7 +261,7 @@ impl Pools {
         self.shares.borrow_mut().divide_memory(None, self.open_pools(), desired.pools.len());
         let unallocated = self.allocate(pool).await.err();
         self.update(&wanted.name, |entry| entry.unallocated = unallocated.is_some());
-        let unswitched = chunks::switch(&wanted.name, pool, desired).await.err();
+        let unswitched = features::switch(&wanted.name, pool, desired).await.err();
         not_added.or(unallocated).or(unswitched).or(uncached).map_or(Ok(()), Err)
     }
 

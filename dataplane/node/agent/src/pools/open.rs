@@ -173,7 +173,11 @@ async fn import_or_create(opening: &Opening<'_>, devices: Vec<PoolDisk>) -> Resu
     let (cluster, name, revision) = (desired.cluster, wanted.name.clone(), desired.revision);
     let (extent_bytes, layout) = (wanted.extent_bytes, wanted.layout);
     let new = NewPool { cluster, name, revision, extent_bytes, layout, disks };
-    let create = async move |owner: Handle| Pool::create(&owner, new).await;
+    let logs_checksums = desired.log_checksums;
+    let create = async move |owner: Handle| match logs_checksums {
+        true => Pool::create(&owner, new).await,
+        false => Pool::create_without_checksum_log(&owner, new).await,
+    };
     let pool = PoolClient::open(handle, opening.owner, create).await;
     pool.map_err(|error| match error {
         CreateError::Disk(refusal) => OpenError::of_refusal(&refusal),

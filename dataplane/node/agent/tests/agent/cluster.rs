@@ -266,6 +266,7 @@ impl Cluster {
             trash: self.trash.clone(),
             reservations: Some(self.reservations.clone()),
             allocate_by_chunk: self.allocates_by_chunk,
+            log_checksums: true,
             ..desired(self.revision)
         }
     }

@@ -291,6 +291,7 @@ pub(crate) fn desired(index: u64) -> DesiredNode {
         unsafe_no_iommu: false,
         sockets: Vec::new(),
         allocate_by_chunk: false,
+        log_checksums: true,
         former_access: Default::default(),
     }
 }

@@ -76,6 +76,18 @@ fn pools_allocate_by_chunk_once_that_is_desired_and_never_before() {
 }
 
 #[test]
+fn pools_log_checksums_once_that_is_desired_and_never_before() {
+    run(1, |handle| async move {
+        let agent = Node::with_disk("/disk", 32 * MIB).start(&handle).await;
+        for (revision, log_checksums) in [(1, false), (2, true)] {
+            agent.apply(DesiredNode { log_checksums, ..desired(revision) }).await.unwrap();
+            settled(&handle, &agent).await;
+            assert_eq!(agent.pool("pool").unwrap().logs_checksums(), log_checksums);
+        }
+    });
+}
+
+#[test]
 fn a_base_gives_way_to_a_host_and_is_never_taken_again() {
     run(2, |handle| async move {
         let (node, agent, volume) = with_snapshot(&handle).await;

@@ -338,6 +338,7 @@ pub(crate) mod tests {
             unsafe_no_iommu: false,
             sockets: Vec::new(),
             allocate_by_chunk: false,
+            log_checksums: false,
             former_access: Default::default(),
         }
     }

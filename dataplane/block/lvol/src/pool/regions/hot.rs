@@ -12,7 +12,6 @@ use basalt_clock::{Instant, mark, planted};
 
 use super::{IDLE_POLL, Mark, Region};
 use crate::checksums::length;
-use crate::id::VolumeId;
 use crate::layout::checksums::REGION_UNITS;
 use crate::layout::{CHUNKS, LEAF_EXTENTS, UNIT_BYTES};
 use crate::pool::{Inner, Volume};
@@ -83,27 +82,12 @@ impl Inner {
         }
         for id in volumes {
             let mut extent = 0;
-            while let Some(next) = self.remove_leaf(id, extent, regions) {
+            while let Some(next) = self.visit_regions(id, extent, |region| _ = regions.remove(&region)) {
                 (extent, budget) = (next, budget.checked_sub(1).filter(|_| !regions.is_empty())?);
                 self.handle.yield_now().await;
             }
         }
         Some(())
-    }
-
-    /// Removes the regions that a volume's first leaf from `extent` on uses. Returns the extent after it.
-    fn remove_leaf(&self, id: VolumeId, extent: u64, regions: &mut BTreeSet<u64>) -> Option<u64> {
-        let state = self.state.borrow();
-        let (first, leaf) = state.volumes.get(&id)?.data()?.map.leaf_from(extent)?;
-        for (_, chunks) in leaf.mapped() {
-            for start in chunks.named().map(|set| self.shared.first_unit(set.extent.chunk(0))) {
-                let end = start + self.shared.extent_bytes / UNIT_BYTES;
-                for region in start / REGION_UNITS..end.div_ceil(REGION_UNITS) {
-                    regions.remove(&region);
-                }
-            }
-        }
-        Some(first + LEAF_EXTENTS as u64)
     }
 }
 

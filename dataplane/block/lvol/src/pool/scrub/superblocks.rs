@@ -184,6 +184,7 @@ impl Inner {
             has_keys: false,
             has_checksums: false,
             allocates_by_chunk: false,
+            logs_checksums: false,
             cache: None,
             read_only: false,
         }

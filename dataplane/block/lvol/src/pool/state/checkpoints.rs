@@ -51,6 +51,11 @@ impl Checkpoints {
         self.superblock.allocates_by_chunk = true;
     }
 
+    /// Sets the ro-compat bit of the checksum log for later checkpoints.
+    pub(crate) fn log_checksums(&mut self) {
+        self.superblock.logs_checksums = true;
+    }
+
     /// Counts a change that needs a checkpoint, and returns its number.
     pub(crate) fn request(&mut self) -> u64 {
         self.requested += 1;
@@ -75,8 +80,8 @@ impl Checkpoints {
     /// free then.
     pub(crate) fn note_durable(&mut self, superblock: Superblock, change: u64, state: DurableState) {
         // These may have changed since the capture.
-        let Superblock { geometry, allocates_by_chunk, .. } = self.superblock;
-        self.superblock = Superblock { geometry, allocates_by_chunk, ..superblock };
+        let Superblock { geometry, allocates_by_chunk, logs_checksums, .. } = self.superblock;
+        self.superblock = Superblock { geometry, allocates_by_chunk, logs_checksums, ..superblock };
         self.durable = self.durable.max(change);
         self.on_disk = Rc::new(state);
     }

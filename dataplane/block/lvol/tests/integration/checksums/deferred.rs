@@ -15,8 +15,10 @@ use crate::support::late::LateDevice;
 use crate::support::{MIB, ram, run, volume, volume_id};
 
 impl Rig {
-    /// Restarts with the least memory, 16 pages, of which none is loaded without need.
+    /// Restarts with the least memory, 16 pages, of which none is loaded without need. Volume 1 has peers,
+    /// because logged writes are not deferred.
     async fn cold(self) -> Self {
+        self.set_members(&[1, 2]).await;
         let rig = self.restarted().await;
         rig.pool.set_checksum_memory(0);
         rig

@@ -3,23 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::BlockSize;
-use basalt_ids::{ReplicaId, SetVersion};
-use basalt_lvol::layout::StoredRecord;
 use basalt_reactor::Handle;
-use basalt_replica_wire::MemberRecord;
 
 use super::{Rig, STEP, checked};
+use crate::members::set_members;
 use crate::support::late::LateDevice;
 use crate::support::{MIB, ram, run, snapshot, thin, volume, volume_id};
 
 impl Rig {
     /// Makes a pool whose volume 1 is a busy replica with a hot region.
-    async fn hot(handle: &Handle) -> Self {
+    async fn hot(handle: &Handle, has_log: bool) -> Self {
         let disk = Arc::new(LateDevice::new(ram(12 * MIB), STEP, STEP));
-        let rig = Self::on(handle, vec![disk], checked(thin(1, MIB))).await;
+        let rig = Self::without_log(handle, vec![disk], checked(thin(1, MIB))).await;
+        if has_log {
+            rig.pool.log_checksums().await.unwrap();
+        }
         rig.pool.set_hot_bytes_max(64 * MIB);
-        rig.pool.make_replica(volume_id(1), ReplicaId(1), BlockSize::B4096).await.unwrap();
         rig.store_record(&[1, 2], &[0]).await;
         assert_eq!(rig.open_after(30).await, 0, "no write has returned");
         assert_eq!(rig.steps(rig.write(1, 0, 9)).await, 2);
@@ -28,15 +27,7 @@ impl Rig {
     }
 
     async fn store_record(&self, members: &[u32], dirty: &[usize]) {
-        let record = Some(MemberRecord {
-            set_version: SetVersion(1),
-            members: members.iter().copied().map(ReplicaId).collect(),
-            region_shift: 22,
-            dirty: dirty.iter().copied().collect(),
-            missed: [].into(),
-            written_through: true,
-        });
-        self.pool.store_member_record(volume_id(1), StoredRecord { boot: None, record }).await.unwrap();
+        set_members(&self.pool, volume_id(1), members, dirty).await.unwrap();
     }
 
     async fn open_after(&self, seconds: u64) -> u64 {
@@ -48,10 +39,10 @@ impl Rig {
 #[test]
 fn a_hot_region_saves_a_step_for_three_minutes_and_closes_at_a_clean_stop() {
     run(40, |handle| async move {
-        let rig = Rig::hot(&handle).await;
+        let rig = Rig::hot(&handle, true).await;
         assert_eq!(rig.steps(rig.write(1, 0, 8)).await, 1);
         assert_eq!([rig.open_after(175).await, rig.open_after(25).await], [1, 0]);
-        Rig::hot(&handle).await.restarted().await.assert_rot_is_found(1, 0).await;
+        Rig::hot(&handle, true).await.restarted().await.assert_rot_is_found(1, 0).await;
     });
 }
 
@@ -59,7 +50,7 @@ fn a_hot_region_saves_a_step_for_three_minutes_and_closes_at_a_clean_stop() {
 pub(super) fn a_region_with_data_that_no_mirror_compares_closes() {
     run(41, |handle| async move {
         for case in 0..6 {
-            let rig = Rig::hot(&handle).await;
+            let rig = Rig::hot(&handle, false).await;
             match case {
                 0 => drop(rig.pool.create_volume(checked(volume(2, MIB))).await.unwrap()),
                 1 => drop(rig.pool.snapshot(volume_id(1), snapshot(2)).await.unwrap()),

@@ -3,6 +3,7 @@
 mod concurrent;
 mod deferred;
 mod hot;
+mod lone;
 mod rot;
 mod table;
 
@@ -16,7 +17,8 @@ use basalt_lvol::{LogicalVolume, NewVolume, Pool, Verifier, VolumeStatus};
 use basalt_reactor::Handle;
 use basalt_replica_wire::PageCheck;
 
-use crate::support::{Bytes, CLUSTER, MIB, create, named_all, thin, volume_id};
+use crate::members::set_members;
+use crate::support::{Bytes, CLUSTER, MIB, create, create_without_log, named_all, thin, volume_id};
 
 const PAGE: u64 = 4096;
 /// Time of a request on disks whose serial steps are counted.
@@ -78,6 +80,16 @@ impl Rig {
     /// Makes a pool with volume 1, whose first four pages hold the values 1 to 4.
     async fn on(handle: &Handle, disks: Vec<Arc<dyn BlockDevice>>, new: NewVolume) -> Self {
         let pool = create(handle, &disks).await.unwrap();
+        Self::filled(handle, disks, pool, new).await
+    }
+
+    /// The same as at feature level 20.
+    async fn without_log(handle: &Handle, disks: Vec<Arc<dyn BlockDevice>>, new: NewVolume) -> Self {
+        let pool = create_without_log(handle, &disks, MIB).await;
+        Self::filled(handle, disks, pool, new).await
+    }
+
+    async fn filled(handle: &Handle, disks: Vec<Arc<dyn BlockDevice>>, pool: Pool, new: NewVolume) -> Self {
         pool.create_volume(new).await.unwrap();
         let rig = Self { handle: handle.clone(), disks, pool };
         rig.bytes(1).write(0, &[1, 2, 3, 4].map(page).concat()).await.unwrap();
@@ -109,6 +121,11 @@ impl Rig {
             copies.push(disk_with(content, disk.info().block_size()));
         }
         Self::import(&self.handle, copies).await
+    }
+
+    /// Stores the in-sync set of volume 1, which is replica 1.
+    async fn set_members(&self, members: &[u32]) {
+        set_members(&self.pool, volume_id(1), members, &[]).await.unwrap();
     }
 
     fn device(&self, number: u8) -> Arc<LogicalVolume> {

@@ -21,19 +21,20 @@ async fn idle(rig: &Rig) {
     rig.handle.sleep(Duration::from_secs(1)).await;
 }
 
-/// Lowest byte of the ro-compat words of both superblocks.
+/// Lowest byte of the ro-compat words of both superblocks, without the permanent bit of the log.
 async fn features(rig: &Rig) -> u8 {
     let (bytes, mut bits) = (Bytes::open(&rig.handle, &*rig.disks[0]), 0);
     for offset in SLOT_OFFSETS {
         bits |= bytes.read(offset, 512).await.unwrap()[32];
     }
-    bits
+    bits & !(1 << 5)
 }
 
 #[test]
-fn a_mismatch_in_a_region_that_was_open_is_unverified_until_it_is_adopted() {
+fn a_mismatch_in_an_open_region_of_a_replica_with_peers_is_unverified_until_it_is_adopted() {
     run(8, |handle| async move {
         let rig = Rig::new(&handle).await.restarted().await;
+        rig.set_members(&[1, 2]).await;
         rig.write(1, 1, 9).await;
         // Neither a closing region nor a clean end may make the old checksum trusted.
         let rig = rig.crashed().await;

@@ -9,8 +9,9 @@ use basalt_reactor::Handle;
 use futures::future::join_all;
 
 use super::{PAGE, Rig};
+use crate::members::set_members;
 use crate::support::late::LateDevice;
-use crate::support::{MIB, in_life, run};
+use crate::support::{MIB, in_life, run, volume_id};
 use crate::traffic::{Counted, Traffic};
 
 const SIZE: u64 = 48 * MIB;
@@ -78,6 +79,7 @@ async fn write_staggered(rig: &Rig, extents: u32, chunk: u64) -> Duration {
 fn durable_writes_after_a_snapshot_wait_for_one_group_and_share_its_flush() {
     run(3, |handle| async move {
         let (mut rig, traffic) = written(&handle, true).await;
+        set_members(&rig.pool, volume_id(1), &[1, 2], &[]).await.unwrap();
         rig.snapshot(1, 2).await;
         // The first write loads the map and a page of checksums.
         write_staggered(&rig, 1, 1).await;

@@ -179,8 +179,13 @@ async fn fail_request(handle: Handle, is_shared: bool, skip: u64) -> bool {
 #[test]
 fn each_request_of_a_move_fails() {
     for is_shared in [false, true] {
-        let failed = (0..).take_while(|&skip| run(4, move |handle| fail_request(handle, is_shared, skip)));
-        assert!(failed.count() > 6);
+        // A move outlives some failures of the checksum log's trim, so the first success is not the end.
+        let fails = |skip: &u64| {
+            let skip = *skip;
+            run(4, move |handle| fail_request(handle, is_shared, skip))
+        };
+        let failed: Vec<_> = (0..36).filter(fails).collect();
+        assert!(failed.len() > 6 && failed.last() < Some(&30), "{failed:?}");
     }
 }
 

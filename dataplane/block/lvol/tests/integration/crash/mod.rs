@@ -39,6 +39,9 @@ const CACHED: u64 = 7;
 /// Remainders of the seeds, divided by [`CACHED`], that also run a workload with checksums.
 const CHECKSUMMED: [u64; 2] = [2, 5];
 
+/// Remainder of those that also run one in which a crash may leave only replicas with peers unverified.
+const ALL_VERIFIED: u64 = 3;
+
 /// Remainders of those that also run an ageing workload. The second has checksums.
 const AGEING: [u64; 2] = [1, 4];
 /// One of so many seeds also runs with writes that overlap in time.
@@ -97,6 +100,9 @@ async fn judge(
         let judged = judge_volume(handle, &pool, *id, history, (point, cut)).await;
         if let Some(content) = judged.map_err(|wrong| format!("volume {id}: {wrong}"))? {
             contents.insert(*id, content);
+            if run.start.all_verified {
+                judge_trust(handle, &pool, *id, trash.contains(id)).await?;
+            }
         }
     }
     if let Some((id, _)) = pool.volumes().iter().find(|(id, _)| !run.histories.contains_key(id)) {
@@ -109,6 +115,19 @@ async fn judge(
         fill_up(handle, &pool, &contents).await?;
     }
     Ok(Some(Found { contents, trash }))
+}
+
+/// Checks that a volume has no unverified data, unless it was in service as a replica with peers.
+async fn judge_trust(handle: &Handle, pool: &Pool, id: VolumeId, was_trashed: bool) -> Result<(), String> {
+    let Some(VolumeStatus::Ready(record, device)) = pool.volume(id) else { return Ok(()) };
+    let has_peers = pool.member_record(id).and_then(|it| it.record).is_some_and(|it| it.members.len() > 1);
+    if !record.checksums || (has_peers && !was_trashed) {
+        return Ok(());
+    }
+    match device.verifier(handle).census().await {
+        Ok(census) if census == Default::default() => Ok(()),
+        found => Err(format!("volume {id} has lost its trust: {found:?}")),
+    }
 }
 
 /// Checks one volume. Returns its content if it exists.
@@ -271,6 +290,7 @@ fn second_life(
         in_caches: life.is_some() && cut == Cut::Process,
         tight: recorded.start.tight,
         checksums: recorded.start.checksums,
+        all_verified: false,
         ageing: recorded.start.ageing,
         overlapping: recorded.start.overlapping,
         appending: recorded.start.appending,
@@ -371,6 +391,18 @@ fn try_seed(seed: u64, states: usize) -> Result<usize, String> {
         }
         if CHECKSUMMED.contains(&(seed % CACHED)) {
             check(Start { checksums: true, ..start(disks) }, "with checksums")?;
+        }
+        if seed % CACHED == ALL_VERIFIED {
+            let (ageing, overlapping) = (seed.is_multiple_of(2), seed.is_multiple_of(5));
+            let start = Start {
+                checksums: true,
+                all_verified: true,
+                ageing,
+                overlapping,
+                tight: false,
+                ..start(disks)
+            };
+            check(start, "all verified")?;
         }
         if seed.is_multiple_of(OVERLAPPING) {
             check(Start { overlapping: true, appending: true, tight: false, ..start(disks) }, "overlapping")?;

@@ -20,7 +20,9 @@ use basalt_reactor::Handle;
 
 use crate::crash::cached::Cached;
 use crate::crash::oracle::{Histories, History, Moment, SECTOR, Write, reached};
-use crate::support::{Bytes, CLUSTER, create_of, named_all, run, snapshot, thin, volume, volume_id};
+use crate::support::{
+    Bytes, CLUSTER, create_of, create_without_log, named_all, run, snapshot, thin, volume, volume_id,
+};
 
 const STEPS: u64 = 22;
 
@@ -43,6 +45,8 @@ pub(crate) struct Start {
     pub(crate) tight: bool,
     /// Most volumes have checksums, and others gain them.
     pub(crate) checksums: bool,
+    /// With `checksums`: all volumes have them from their creation, and the pool has its log.
+    pub(crate) all_verified: bool,
     /// Snapshots come and go, and the pool is compacted all the time.
     pub(crate) ageing: bool,
     /// Kind of workload: several writes to one volume are in flight.
@@ -74,6 +78,7 @@ impl Start {
             extent,
             tight: seed % 4 == 2 && users > 0,
             checksums: false,
+            all_verified: false,
             ageing: false,
             overlapping: false,
             appending: false,
@@ -189,6 +194,9 @@ pub(crate) fn workload(start: Start) -> RecordedWorkload {
             None => None,
         };
         let pool = match start.existing.is_empty() {
+            true if start.checksums && !start.all_verified && seed.is_multiple_of(3) => {
+                create_without_log(&handle, &devices, start.extent).await
+            }
             true => {
                 let disks = named_all(&devices).into_iter();
                 let disks = disks.map(|disk| NewPoolDisk { disk, overwrite_foreign_data: false }).collect();
@@ -223,6 +231,7 @@ pub(crate) fn workload(start: Start) -> RecordedWorkload {
                 family: seed % 2 == 1,
                 tight: start.tight,
                 checksums: start.checksums,
+                all_verified: start.all_verified,
                 ageing: start.ageing,
                 overlapping: start.overlapping,
                 appending: start.appending,
@@ -265,6 +274,7 @@ struct User {
     family: bool,
     tight: bool,
     checksums: bool,
+    all_verified: bool,
     ageing: bool,
     overlapping: bool,
     appending: bool,
@@ -359,7 +369,7 @@ impl User {
         let id = volume_id(number);
         self.world.begin(id, size, Vec::new());
         let mut new = if self.random.chance(3, 4) { thin(number, size) } else { volume(number, size) };
-        new.checksums = self.checksums && self.random.chance(2, 3);
+        new.checksums = self.checksums && (self.all_verified || self.random.chance(2, 3));
         match self.pool.create_volume(new).await {
             Ok(device) => self.opened(id, device, false),
             Err(_) => drop(self.world.histories.borrow_mut().remove(&id)),

@@ -95,9 +95,24 @@ pub async fn create_as(
     extent_bytes: u64,
     layout: DiskLayout,
 ) -> Result<Pool, CreateError> {
+    Pool::create(handle, new_pool(disks, extent_bytes, layout)).await
+}
+
+/// Creates a pool as at feature level 20.
+pub async fn create_without_log(
+    handle: &Handle,
+    devices: &[Arc<dyn BlockDevice>],
+    extent_bytes: u64,
+) -> Pool {
+    let disks =
+        named_all(devices).into_iter().map(|disk| NewPoolDisk { disk, overwrite_foreign_data: false });
+    let new = new_pool(disks.collect(), extent_bytes, DiskLayout::Concatenated);
+    Pool::create_without_checksum_log(handle, new).await.unwrap()
+}
+
+fn new_pool(disks: Vec<NewPoolDisk>, extent_bytes: u64, layout: DiskLayout) -> NewPool {
     let revision = Revision { incarnation: 1, index: 5 };
-    let new = NewPool { cluster: CLUSTER, name: "pool".into(), revision, extent_bytes, layout, disks };
-    Pool::create(handle, new).await
+    NewPool { cluster: CLUSTER, name: "pool".into(), revision, extent_bytes, layout, disks }
 }
 
 pub fn volume_id(number: u8) -> VolumeId {

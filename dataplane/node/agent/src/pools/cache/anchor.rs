@@ -1,8 +1,10 @@
 //! The lead of a pool as the store of its cache's label.
 
+use std::ops::Range;
+
 use basalt_bdev::IoError;
 use basalt_cache::{Anchor, Label, Stored};
-use basalt_lvol::layout::{CacheLabel, RESERVED_BYTES};
+use basalt_lvol::layout::{CacheLabel, RESERVED_BYTES, SLOT_OFFSETS, UNIT_BYTES};
 use basalt_lvol::{FaultCause, PoolDisk, patch_cache_label, store_cache_label};
 use basalt_reactor::Handle;
 
@@ -26,6 +28,11 @@ impl Anchor for LeadAnchor {
 
     fn reserved_bytes(&self) -> u64 {
         RESERVED_BYTES
+    }
+
+    /// Only the superblocks pass the cache by. Writes wait for the checksum log between them.
+    fn is_uncached(&self, bytes: Range<u64>) -> bool {
+        SLOT_OFFSETS.iter().any(|slot| bytes.start < slot + UNIT_BYTES && *slot < bytes.end)
     }
 
     fn patch(&self, offset: u64, data: &mut [u8], label: Option<Label>) {

@@ -237,6 +237,9 @@ impl Store {
                 _ => {}
             }
         }
+        if let Err(error) = pool.log_checksums().await {
+            tracing::warn!(device = base, %error, "a store does not log its checksums");
+        }
         if let Err(error) = pool.allocate_by_chunk().await {
             tracing::warn!(device = base, %error, "a store allocates whole clusters");
         }

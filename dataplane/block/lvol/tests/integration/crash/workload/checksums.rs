@@ -1,4 +1,4 @@
-//! Part of the workloads in which regions close, and volumes gain checksums.
+//! Part of the workloads in which regions close, volumes gain checksums, and replicas gain and lose peers.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use basalt_lvol::VolumeError;
 
 use super::User;
 use crate::checksums::settle;
+use crate::members::set_members;
 
 impl User {
     /// Runs at most one operation that changes the table of checksums.
@@ -23,7 +24,13 @@ impl User {
             3..=5 if self.volumes[at].device.has_checksums() => {
                 settle(&self.handle, &self.volumes[at].device).await;
             }
-            3..=5 => self.enable_checksums(at).await,
+            3..=5 if !self.all_verified => self.enable_checksums(at).await,
+            choice @ 6..=8 if !self.volumes[at].snapshot => {
+                let members = if choice == 8 { &[1][..] } else { &[1, 2] };
+                let stored = set_members(&self.pool, self.volumes[at].id, members, &[]).await;
+                assert!(matches!(stored, Ok(()) | Err(VolumeError::MetadataFull)), "{stored:?}");
+            }
+            9 => self.pool.log_checksums().await.unwrap(),
             _ => {}
         }
     }

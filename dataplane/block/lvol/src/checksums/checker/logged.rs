@@ -1,0 +1,126 @@
+//! Logged writes: the records that a write sends to the checksum log (`pool::checksum_log`).
+
+use std::mem;
+use std::ops::Range;
+
+use basalt_bdev::{Completion, IoError, Request};
+use basalt_dma::{Buffer, Payload, crc32c};
+
+use super::{Checker, Claim, units_of};
+use crate::checksums::{disk_of, length, private_copy, sector_sums, zeroes_crc};
+use crate::layout::checksum_log::LoggedWrite;
+use crate::layout::checksums::{Entry, SECTOR_BYTES};
+use crate::layout::{PAGE_BYTES, UNIT_BYTES};
+use crate::metadata_client::{GrantedChunk, MetadataResponse, TableRequest};
+
+/// Treatment of a write.
+#[derive(Clone, Copy)]
+pub(crate) enum Logging<'a> {
+    /// Other replicas vouch for the data.
+    Off,
+    /// The write is logged. No map names the units that these chunks of its grant lack.
+    On(&'a [GrantedChunk]),
+}
+
+impl Logging<'_> {
+    /// Treatment of a write without a grant.
+    pub(crate) fn in_place(is_logged: bool) -> Self {
+        if is_logged { Self::On(&[]) } else { Self::Off }
+    }
+}
+
+impl Checker {
+    /// Runs a logged write to the destinations of a grant.
+    pub(crate) async fn run_granted(
+        &self,
+        disk: usize,
+        granted: &[GrantedChunk],
+        mut request: Request,
+    ) -> Completion {
+        let copy = private_copy(&request.payload, &self.handle);
+        let own = copy.map(|copy| mem::replace(&mut request.payload, copy));
+        let result = self.run(disk, &mut request, Logging::On(granted)).await;
+        Completion { tag: request.tag, result, payload: own.unwrap_or(request.payload) }
+    }
+
+    /// Appends records to the log. They stay there while the response lives.
+    pub(super) async fn log(
+        &self,
+        records: Vec<LoggedWrite>,
+        durably: bool,
+    ) -> Result<Option<MetadataResponse>, IoError> {
+        if records.is_empty() {
+            return Ok(None);
+        }
+        self.call(TableRequest::Log { records, durably }).await.map(Some)
+    }
+
+    /// Returns the records of a write that gives locked units these entries. No payload stands for zeroes.
+    pub(super) async fn records_of(
+        &self,
+        claim: &Claim,
+        (bytes, payload): (&Range<u64>, &Payload),
+        entries: &[Entry],
+        granted: &[GrantedChunk],
+    ) -> Vec<LoggedWrite> {
+        let (pool, zeroes) = (&self.volume.pool, Entry::trusted(zeroes_crc()));
+        let is_first = |unit: u64| {
+            granted.iter().any(|chunk| {
+                let nth = unit.wrapping_sub(pool.first_unit(chunk.destination()));
+                nth < pool.chunk_units() && chunk.missing() & 1 << nth != 0
+            })
+        };
+        let records = units_of(bytes).zip(entries).map(|(unit, new)| LoggedWrite {
+            unit,
+            old: (!is_first(unit)).then(|| claim.get(unit)),
+            new: *new,
+            sectors: None,
+        });
+        let changes = |it: &LoggedWrite| !(payload.is_empty() && it.old == Some(zeroes) && it.new == zeroes);
+        let mut records: Vec<_> = records.filter(changes).collect();
+        if pool.tears_units(disk_of(bytes.start / UNIT_BYTES)) {
+            self.add_sectors(&mut records, bytes, payload).await;
+        }
+        records
+    }
+
+    /// Adds the checksums of sectors to the records of units that may be torn. Those of the old sectors are
+    /// stored nowhere, so the units are read, unless they are zeroes.
+    async fn add_sectors(&self, records: &mut [LoggedWrite], bytes: &Range<u64>, payload: &Payload) {
+        let part_of = |unit: u64| bytes.start.max(unit * UNIT_BYTES)..bytes.end.min((unit + 1) * UNIT_BYTES);
+        let may_tear = |record: &LoggedWrite| {
+            let part = part_of(record.unit);
+            record.old.is_some() && record.new.is_trusted() && length(part.end - part.start) > SECTOR_BYTES
+        };
+        let zeroes = Some(Entry::trusted(zeroes_crc()));
+        let mut needed = records.iter().filter(|it| may_tear(it) && it.old != zeroes).map(|it| it.unit);
+        let (first, mut found): (_, Option<Buffer>) = (needed.next(), None);
+        if let Some(first) = first {
+            found = self.read_units(first..needed.next_back().unwrap_or(first) + 1).await.ok();
+        }
+        let mut content = vec![0; PAGE_BYTES];
+        for record in records.iter_mut().filter(|record| may_tear(record)) {
+            match first.zip(found.as_ref()) {
+                _ if record.old == zeroes => content.fill(0),
+                Some((first, found)) => {
+                    content.copy_from_slice(&found[length(record.unit - first) * PAGE_BYTES..][..PAGE_BYTES]);
+                }
+                None => {
+                    // The write may still succeed. Nothing could tell a torn one from rot.
+                    record.old = record.old.map(Entry::doubted);
+                    continue;
+                }
+            }
+            let is_sound = record.old.and_then(Entry::crc) == Some(crc32c(&content));
+            let (old, part) = (is_sound.then(|| sector_sums(&content)), part_of(record.unit));
+            let written = &mut content[length(part.start % UNIT_BYTES)..][..length(part.end - part.start)];
+            match payload.len() {
+                0 => written.fill(0),
+                // The new data of a compare-and-write is the second half.
+                all => payload.copy_to(all - length(bytes.end - part.start), written),
+            }
+            let new = sector_sums(&content);
+            record.sectors = Some([old.unwrap_or(new), new]);
+        }
+    }
+}
