@@ -305,7 +305,7 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: 'The replicas of volume {{ $labels.volume }} differ'
-      description: Hosts may read either copy. Check the data. See docs/operate/corruption.md#replicas-differ.
+      description: Reads of these blocks fail. Restore their data. See docs/operate/corruption.md#replicas-differ.
   - alert: BasaltScrubOverdue
     expr: max by (volume) (basalt_volume_scrub_overdue) == 1
     for: 1h

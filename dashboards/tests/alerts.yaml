@@ -536,7 +536,7 @@ tests:
     - exp_labels: {severity: critical, volume: v}
       exp_annotations:
         summary: The replicas of volume v differ
-        description: Hosts may read either copy. Check the data. See docs/operate/corruption.md#replicas-differ.
+        description: Reads of these blocks fail. Restore their data. See docs/operate/corruption.md#replicas-differ.
   - {alertname: BasaltReplicasDiffer, eval_time: 85m, exp_alerts: []}
   - {alertname: BasaltScrubOverdue, eval_time: 69m, exp_alerts: []}
   - eval_time: 72m

@@ -180,6 +180,7 @@ async fn provision(
         // The snapshot's own job may come later, and the pool must not delete what the restore reads.
         set_expendable(&pool, source).await?;
     }
+    node.integrity.repair_origin(&pool, wanted, desired).await?;
     if let Content::SnapshotOf(origin) = wanted.content
         && let Some(tombstone) =
             desired.tombstones.iter().find(|it| (it.volume, &it.pool) == (origin, &wanted.pool))

@@ -458,6 +458,7 @@ mod tests {
             (Call::Scrub(ScrubCall::Repair(5..256)), "0f", range_hex),
             (Call::Scrub(ScrubCall::Digest(5..256)), "10", range_hex),
             (Call::Scrub(ScrubCall::Prepare(vec![5])), "11", "0100 0500000000000000"),
+            (Call::Scrub(ScrubCall::Mismatches(5..256)), "12", range_hex),
             (
                 Call::Scrub(ScrubCall::Store(ScrubRecord::from_words([
                     [5, 256],

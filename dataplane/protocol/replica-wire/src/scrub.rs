@@ -24,6 +24,9 @@ pub enum ScrubCall {
     Verify(Range<u64>),
     /// Bytes to read, check and hash; answered by [`Reply::Digest`](crate::Reply::Digest).
     Digest(Range<u64>),
+    /// Query for the unverified pages that have a stored checksum, and fail it; answered by
+    /// [`Reply::Changes`](crate::Reply::Changes).
+    Mismatches(Range<u64>),
     /// Request to trust unverified pages.
     Adopt {
         /// Offset of the first page.

@@ -7,7 +7,7 @@ use crate::check::PageCheck;
 pub enum Verdict {
     /// CRC32C of the right content, which at least one copy can read.
     Winner(u32),
-    /// Readable copies differ, and nothing tells which is right.
+    /// The copies contradict each other, and nothing tells which is right.
     Conflict,
     /// No copy is readable.
     Lost,
@@ -20,11 +20,15 @@ pub fn judge(copies: &[PageCheck]) -> Verdict {
     let rank = |content: u32| {
         let votes = contents().filter(|other| *other == content).count();
         let is_verified = copies.contains(&PageCheck::Verified(content));
-        (votes, is_verified, !is_verified && copies.contains(&PageCheck::Bad(Some(content))))
+        (is_verified, votes, !is_verified && copies.contains(&PageCheck::Bad(Some(content))))
     };
+    // A bad copy's checksum weighs as much as one content that nothing else speaks for.
+    let is_refuted =
+        |best| rank(best) == (false, 1, false) && copies.iter().any(|it| it.expected().is_some());
     match contents().max_by_key(|content| rank(*content)) {
         None => Verdict::Lost,
         Some(best) if contents().any(|other| other != best && rank(other) == rank(best)) => Verdict::Conflict,
+        Some(best) if is_refuted(best) => Verdict::Conflict,
         Some(best) => Verdict::Winner(best),
     }
 }
@@ -75,10 +79,13 @@ mod tests {
     #[test]
     fn each_rule_decides_in_any_order_of_the_copies() {
         for (mut copies, verdict) in [
-            (vec![Unverified(1), Unverified(1), Verified(2)], Winner(1)),
+            (vec![Unverified(1), Unverified(1), Verified(2)], Winner(2)),
+            (vec![Verified(1), Unverified(1), Verified(2)], Winner(1)),
+            (vec![Unverified(1), Unverified(1), Unverified(2), Bad(Some(2))], Winner(1)),
             (vec![Verified(1), Unverified(2), Bad(Some(2))], Winner(1)),
             (vec![Unverified(1), Unverified(2), Bad(Some(1))], Winner(1)),
-            (vec![Unverified(1), Bad(Some(2))], Winner(1)),
+            (vec![Unverified(1), Bad(None)], Winner(1)),
+            (vec![Unverified(1), Bad(Some(2))], Conflict),
             (vec![Unverified(1), Unverified(2), Bad(None)], Conflict),
             (vec![Verified(1), Verified(2), Unverified(3)], Conflict),
             (vec![Verified(1), Verified(1), Verified(2), Verified(2)], Conflict),

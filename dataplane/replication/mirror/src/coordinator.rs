@@ -9,7 +9,8 @@
 //! - [`departure`] prepares the planned removal of a healthy replica.
 //! - [`snapshot`] takes snapshots on all in-sync replicas.
 //! - [`relay`] makes the calls about checksums for jobs, and [`scrub`] runs the steps of scrubs.
-//! - [`checksums`] announces writes to the replicas, and asks them for their unverified data.
+//! - [`checksums`] announces writes to the replicas, asks them for their unverified data, and keeps the
+//!   [witnesses](crate::witnesses).
 //!
 //! No task is cancelled before the mirror ends, because its job may be queued for the range lock, and a
 //! dropped waiter would block that range permanently.
@@ -46,6 +47,7 @@ use tracing::debug;
 
 use self::departure::Departure;
 use self::session::OpenSession;
+use self::takeover::CacheState;
 use crate::chunk_log::ChunkLog;
 use crate::hot_regions::HotRegions;
 use crate::job::Job;
@@ -83,6 +85,8 @@ struct State {
     log: RegionLog,
     chunks: ChunkLog,
     hot: HotRegions,
+    /// State of the caches that the takeover has kept.
+    kept_cache: Option<CacheState>,
     /// Sessions that have a replica index. One that has just ended may still be here.
     sessions: BTreeMap<ReplicaId, Rc<OpenSession>>,
     /// Index of each required replica; empty until the takeover has fenced the replicas.
@@ -115,6 +119,7 @@ impl Coordinator {
             chunks: ChunkLog::new(&log, &BTreeSet::new()),
             log,
             hot: HotRegions::default(),
+            kept_cache: None,
             sessions: BTreeMap::new(),
             required: BTreeMap::new(),
             rebuild_tasks: BTreeSet::new(),
@@ -232,6 +237,7 @@ impl Coordinator {
     fn apply_desired(&self) {
         self.edit(|state| {
             self.publish_write_through(state);
+            self.give_up_witnesses(state);
             let State { desired, log, chunks, report, .. } = state;
             let exists = |id: &ReplicaId| desired.replicas.iter().any(|replica| replica.id == *id);
             log.missed.retain(|id, _| exists(id));

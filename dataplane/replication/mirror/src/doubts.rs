@@ -2,7 +2,8 @@
 //!
 //! A crash leaves the open regions of a pool's checksums unverified, and the pool serves their data as it
 //! is. So a session begins with all regions in doubt, until the replica has listed no suspects in them. A
-//! read prefers a replica without doubts, and otherwise compares all of them.
+//! read prefers a replica without doubts, and otherwise compares all of them. A region in which a repair has
+//! found a conflict stays in doubt until the session ends, because both sides may be verified.
 
 use crate::region_log::{AtomicRegions, Geometry};
 use crate::span::Span;
@@ -12,6 +13,7 @@ pub(crate) struct Doubts {
     /// Geometry at the start of the session. Space that is added later is not in doubt.
     geometry: Geometry,
     regions: AtomicRegions,
+    conflicts: AtomicRegions,
 }
 
 impl Doubts {
@@ -21,14 +23,27 @@ impl Doubts {
         if all {
             regions.store(&geometry.all());
         }
-        Self { geometry, regions }
+        Self { geometry, regions, conflicts: AtomicRegions::default() }
     }
 
     pub(crate) fn touch(&self, span: Span) -> bool {
-        self.geometry.regions(span).any(|region| self.regions.contains(region))
+        self.geometry
+            .regions(span)
+            .any(|region| self.regions.contains(region) || self.conflicts.contains(region))
     }
 
-    /// First offset in doubt at or behind `from`.
+    pub(crate) fn note_conflict(&self, page: Span) {
+        for region in self.geometry.regions(page) {
+            self.conflicts.insert(region);
+        }
+    }
+
+    /// Runs of the regions that may have suspects.
+    pub(crate) fn spans(&self) -> Vec<Span> {
+        self.geometry.spans(&self.regions.load())
+    }
+
+    /// First offset that may have suspects, at or behind `from`.
     pub(crate) fn first(&self, from: u64) -> Option<u64> {
         let mut rest = self.geometry.regions(Span { start: from, end: u64::MAX });
         let span = self.geometry.span(rest.find(|region| self.regions.contains(*region))?);

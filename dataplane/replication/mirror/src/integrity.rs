@@ -9,10 +9,15 @@ use basalt_clock::Instant;
 use basalt_replica_wire::{Call, CallError, LOST_AFTER, LOST_PAGES_MAX, Reply, ScrubCall};
 
 use crate::shared::Peer;
+use crate::witnesses::Witnesses;
 
 #[derive(Default)]
 pub(crate) struct Integrity {
     pub(crate) has_checksums: AtomicBool,
+    /// True while more than one replica is a witness. Reads check it without the mutex.
+    pub(crate) has_witnesses: AtomicBool,
+    /// True once the log says that a page awaits a witness.
+    pub(crate) has_warned: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -22,6 +27,7 @@ pub(crate) struct State {
     pub(crate) calls: Vec<Arc<RelayedCall>>,
     /// Offsets of writes that wait for dirty marks, of which the replicas have not heard yet.
     pub(crate) hints: Vec<u64>,
+    pub(crate) witnesses: Witnesses,
     /// Pages that no in-sync replica could read, by offset, with the time at which a pass first met them.
     unreadable: BTreeMap<u64, Instant>,
 }
@@ -62,6 +68,12 @@ impl Integrity {
         if !has_unreadable || !self.may_poison() {
             self.state().unreadable.clear();
         }
+    }
+
+    pub(crate) fn change_witnesses(&self, change: impl FnOnce(&mut Witnesses)) {
+        let witnesses = &mut self.state().witnesses;
+        change(witnesses);
+        self.has_witnesses.store(witnesses.len() > 1, SeqCst);
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {

@@ -7,7 +7,9 @@ mod pages;
 mod poison;
 mod repair;
 mod scrub;
+mod vote;
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::mem;
 use std::rc::Rc;
@@ -22,7 +24,7 @@ use basalt_replica_wire::Call;
 use crate::queue::{Outcome, Queue};
 use crate::range_lock::{Access, Claim};
 use crate::shared::{Phase, ReplicaMask, ReplicaSet, Shared, indexes};
-use crate::span::Span;
+use crate::span::{PAGE_BYTES, Span};
 
 /// Failure reason for a replica that answered Capacity Exceeded.
 const POOL_FULL: &str = "the replica's pool is full";
@@ -33,16 +35,28 @@ pub(crate) struct Job {
     slot: usize,
     /// Arrival of the host's request; `None` for a task of the coordinator.
     arrival: Option<Instant>,
+    /// Replicas that had a session when the request failed for lack of a witness.
+    retry_unless_live: Cell<Option<ReplicaMask>>,
 }
 
 impl Job {
     pub(crate) fn for_host(queue: Rc<Queue>) -> Self {
-        Self { slot: queue.take_slot(), arrival: Some(queue.handle.now()), queue }
+        Self {
+            slot: queue.take_slot(),
+            arrival: Some(queue.handle.now()),
+            queue,
+            retry_unless_live: Cell::new(None),
+        }
     }
 
     pub(crate) fn for_task(queue: &Rc<Queue>) -> Self {
         queue.poll_until_idle(|_| ());
-        Self { slot: queue.take_slot(), arrival: None, queue: Rc::clone(queue) }
+        Self {
+            slot: queue.take_slot(),
+            arrival: None,
+            queue: Rc::clone(queue),
+            retry_unless_live: Cell::new(None),
+        }
     }
 
     pub(crate) fn slot(&self) -> usize {
@@ -53,7 +67,14 @@ impl Job {
     pub(crate) async fn serve(self, mut request: Request) -> Completion {
         let Queue { shared, handle, .. } = &*self.queue;
         let probe = shared.guard.probe(handle.now());
-        let mut result = self.execute(&mut request).await;
+        let mut result = loop {
+            let result = self.execute(&mut request).await;
+            // The wait holds no lock, so that it delays neither other requests nor the witness's return.
+            match self.retry_unless_live.take() {
+                Some(live) if result == Err(IoError::Fenced) && self.await_change(live).await.is_ok() => {}
+                _ => break result,
+            }
+        };
         if result != Err(IoError::Fenced) && !planted!("mirror-lease-checked-only-at-submit") {
             // Read the clock afresh: the process may have been paused since this reactor turn began.
             result = self
@@ -186,6 +207,16 @@ impl Job {
         .await
     }
 
+    /// Waits until other replicas than the `live` ones have a session. An overdue request fails with a path
+    /// error, so that its host retries.
+    async fn await_change(&self, live: ReplicaMask) -> Result<(), IoError> {
+        self.wait_for(|replica_set| match self.is_overdue() {
+            true => Some(Err(IoError::Fenced)),
+            false => (replica_set.live != live).then_some(Ok(())),
+        })
+        .await
+    }
+
     /// True if a host's request has waited for longer than it takes to drop a failed replica.
     fn is_overdue(&self) -> bool {
         self.arrival.is_some_and(|arrival| {
@@ -252,6 +283,9 @@ impl Job {
 
     /// Writes or clears a span on all replicas. The span is locked and marked dirty.
     async fn modify(&self, operation: Operation, span: Span, data: Option<&Lent>) -> Result<(), IoError> {
+        if !(span.start | span.end).is_multiple_of(PAGE_BYTES) && self.queue.needs_witness(span) {
+            Box::pin(self.vote_on_edges(span)).await?;
+        }
         let operation = if self.shared().write_through.load(SeqCst) { forced(operation) } else { operation };
         // An unmap has no FUA bit, so hosts that write through do not rely on it being durable.
         if !operation.forces() && operation != Operation::Unmap && !self.shared().may_cache.load(SeqCst) {
@@ -265,6 +299,9 @@ impl Job {
         let Outcome { refused, is_bad_block, .. } = self.send(mask, operation, span, data).await;
         if refused == 0 {
             return Ok(());
+        }
+        if is_bad_block {
+            self.shared().integrity.change_witnesses(|witnesses| witnesses.note_failed_write(span));
         }
         let error = match is_bad_block {
             true => match Box::pin(self.await_other_in_sync(refused)).await {
@@ -316,6 +353,7 @@ impl Job {
     async fn read_one(&self, span: Span, payload: &mut Payload) -> Result<Option<ReplicaMask>, IoError> {
         let mut unreadable = 0;
         if (!self.needs_resync(span) || planted!("mirror-read-before-resync"))
+            && !self.queue.needs_witness(span)
             && let Some(index) = self.queue.reader(self.queue.trusted(span))
         {
             let outcome = self.read_from(index, span, mem::take(payload)).await;

@@ -71,6 +71,7 @@ mod settings;
 mod shared;
 mod span;
 mod uncopied;
+mod witnesses;
 
 pub use coordinator::scrub::Scrubber;
 pub use device::MirrorDevice;

@@ -166,6 +166,18 @@ impl Queue {
             .fold(readable, |mask, index| mask & !(1 << index))
     }
 
+    /// True if the only in-sync replica is in doubt about a span, and may have a
+    /// [witness](crate::witnesses).
+    pub(crate) fn needs_witness(&self, span: Span) -> bool {
+        let mut state = self.state.borrow_mut();
+        let readable = state.follow(&self.shared).readable();
+        let is_in_doubt =
+            |index: usize| state.replicas[index].as_ref().is_some_and(|it| it.peer.doubts.touch(span));
+        readable.is_power_of_two()
+            && self.shared.integrity.has_witnesses.load(SeqCst)
+            && indexes(readable).any(is_in_doubt)
+    }
+
     /// Returns the replicas that need a write to a locked span: all but those whose rebuild will copy the
     /// span anyway.
     pub(crate) fn writers(&self, span: Span) -> ReplicaMask {

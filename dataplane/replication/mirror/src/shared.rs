@@ -38,6 +38,7 @@ pub(crate) fn indexes(mut mask: ReplicaMask) -> impl Iterator<Item = usize> {
 
 /// Part of a session that the I/O path uses.
 pub(crate) struct Peer {
+    pub(crate) replica: ReplicaId,
     pub(crate) device: Arc<dyn BlockDevice>,
     pub(crate) is_local: bool,
     pub(crate) doubts: Doubts,

@@ -98,7 +98,7 @@ impl LocalScrub {
         }
     }
 
-    /// Sets whether there are in-sync copies besides the holders. Nothing is adopted then: a page that was
+    /// Sets whether there are other copies besides the holders. Nothing is adopted then: a page that was
     /// adopted without a comparison would later win against theirs.
     #[must_use]
     pub fn with_absent_peers(self, has_absent_peers: bool) -> Self {

@@ -23,6 +23,7 @@ pub(crate) fn answer(
             ScrubCall::Suspects(from) => verifier.suspects(from).await.map(Reply::Suspects),
             ScrubCall::Verify(range) => verifier.verify(range).await.map(Reply::Checks),
             ScrubCall::Digest(range) => verifier.digest(range).await.map(Reply::Digest),
+            ScrubCall::Mismatches(range) => verifier.mismatches(range).await.map(Reply::Changes),
             ScrubCall::Adopt { offset, checksums } => {
                 verifier.adopt(offset, &checksums).await.map(|_| Reply::Done)
             }
@@ -39,7 +40,10 @@ pub(crate) fn answer(
 
 /// True if a call changes neither data nor a record.
 pub(crate) fn is_query(call: &ScrubCall) -> bool {
-    matches!(call, ScrubCall::Suspects(_) | ScrubCall::Verify(_) | ScrubCall::Digest(_))
+    matches!(
+        call,
+        ScrubCall::Suspects(_) | ScrubCall::Verify(_) | ScrubCall::Digest(_) | ScrubCall::Mismatches(_)
+    )
 }
 
 /// Converts an error of a verifier to the error of a call.

@@ -457,7 +457,8 @@ impl Copier<'_> {
         Ok(self.pool.hidden_volume(id).ok_or(VolumeError::NotFound(id))?.1.verifier(self.handle))
     }
 
-    /// Lists the pages of a chunk for which the first witness has verified other data.
+    /// Lists the pages of a chunk for which the first witness has other data, unless only the source's is
+    /// verified.
     async fn contradicted(&self, chunk: Range<u64>, data: &[u8]) -> Vec<Range<u64>> {
         let Some((witness, link)) = self.request.witnesses.iter().find_map(|it| Some((it, it.link()?)))
         else {
@@ -469,15 +470,25 @@ impl Copier<'_> {
             return Vec::new();
         };
         let hashes = PageHash::of_pages(data);
-        let differs = |nth: usize| {
-            digest.part_pages() == 1
-                && matches!(digest.checks.get(nth), Some(PageCheck::Verified(_)))
-                && digest.hashes.get(nth).is_some_and(|hash| *hash != hashes[nth])
-        };
-        aligned_parts(chunk, PAGE_BYTES)
-            .enumerate()
-            .filter_map(|(nth, page)| differs(nth).then_some(page))
-            .collect()
+        let mut contradicted = Vec::new();
+        let pages =
+            aligned_parts(chunk, PAGE_BYTES).zip(hashes).zip(digest.checks.iter().zip(&digest.hashes));
+        for ((page, own), (check, other)) in pages.filter(|_| digest.part_pages() == 1) {
+            let counts = match check {
+                _ if own == *other => false,
+                PageCheck::Verified(_) => true,
+                PageCheck::Unverified(_) => !self.is_verified(page.clone()).await,
+                PageCheck::Bad(_) => false,
+            };
+            contradicted.extend(counts.then_some(page));
+        }
+        contradicted
+    }
+
+    /// True if the source says that a page matches its checksum.
+    async fn is_verified(&self, page: Range<u64>) -> bool {
+        let answer = self.with_timeout(self.link.call(Call::Scrub(ScrubCall::Verify(page)))).await;
+        matches!(answer, Ok(Ok(Reply::Checks(checks))) if matches!(checks[..], [PageCheck::Verified(_)]))
     }
 
     async fn transfer(

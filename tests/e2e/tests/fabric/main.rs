@@ -41,6 +41,7 @@ const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
     ("nightly_rot_of_four_kinds_under_linux_and_fio", rot::under_linux),
     ("nightly_rot_in_a_snapshot_from_before_checksums", rot::in_snapshot),
     ("nightly_rot_on_the_last_copy", rot::on_last_copy),
+    ("nightly_rot_in_old_data_after_a_crash", rot::after_a_crash),
     ("nightly_rot_is_not_reported_after_sigkill", rot::not_after_sigkill),
     ("nightly_rot_that_goes_on_evacuates_the_disk", rot::evacuated),
     ("recovery_under_load", recovery::under_load),

@@ -11,6 +11,7 @@ use basalt_e2e::pods::wait_until;
 use basalt_e2e::process::succeeded;
 use basalt_nvme_wire::Status;
 use basalt_nvmf_tcp::host::blocking::BlockingError;
+use basalt_wait::pause;
 use serde_json::{Value, json};
 
 use crate::blocks::{BLOCK_BYTES, BLOCKS, Damage, Host, Stored, Tag, offset};
@@ -113,10 +114,7 @@ pub(crate) fn on_last_copy(fabric: &Fabric) -> Result<()> {
     let nqn = volume.apply(json!({"replicas": 1}))?;
     let lacks_one_block = || {
         let host = Host::connect(&nqn)?;
-        match host.read(LOST, 1).map(drop) {
-            Err(BlockingError::Status { status, .. }) if status.bare() == Status::UNRECOVERED_READ => {}
-            other => bail!("the read of the lost block ended with {other:?}"),
-        }
+        expect_media_error(&host, LOST)?;
         host.check(tag, (0..BLOCKS).filter(|block| *block != LOST))?;
         volume.wait("damaged", |status| status["integrity"]["lostOffsets"] == json!([offset(LOST)]))
     };
@@ -142,6 +140,71 @@ pub(crate) fn on_last_copy(fabric: &Fabric) -> Result<()> {
     volume.shows(&[("lostBlocks", 0)])?;
     volume.scrub()?;
     volume.delete()
+}
+
+/// Writes volumes of one and two replicas, lets their regions close, and opens them again by writes to
+/// neighbours. Then it kills all daemons, and damages the old data.
+pub(crate) fn after_a_crash(fabric: &Fabric) -> Result<()> {
+    // Blocks that are damaged on the first replica alone, and on all.
+    const ONE: u64 = 11;
+    const ALL: u64 = 99;
+    let (frozen, single, pair, near) =
+        (Tag(b"snapshot"), Tag(b"solitary"), Tag(b"twocopys"), Tag(b"neighbor"));
+    let [lone, both, neighbour] = ["rot-lone", "rot-both", "rot-near"].map(|name| Volume { fabric, name });
+    let nqns = [lone.apply(json!({"replicas": 1}))?, both.apply(json!({"replicas": 2}))?];
+    let neighbour_nqn = neighbour.apply(json!({"replicas": 3}))?;
+    Host::connect(&nqns[0])?.fill(frozen)?;
+    fabric.apply("Snapshot", lone.name, &json!({"volume": lone.name}))?;
+    fabric.cluster.wait("snapshots", lone.name, DEADLINE, "ready", |it| it["status"]["phase"] == "Ready")?;
+    Host::connect(&nqns[0])?.fill(single)?;
+    Host::connect(&nqns[1])?.fill(pair)?;
+    Host::connect(&neighbour_nqn)?.fill(near)?;
+    let (home, first) = (fabric.target(lone.name)?, fabric.target(both.name)?);
+    let replicas = fabric.healthy(both.name)?["replicas"].to_string();
+    let second = Node::ALL.into_iter().find(|node| *node != first && replicas.contains(&node.to_string()));
+    let second = second.context("no second replica")?;
+    let stored = [(home, frozen), (home, single), (first, pair), (second, pair)];
+    let stored =
+        stored.into_iter().map(|(node, tag)| Stored::find(fabric, node, tag)).collect::<Result<Vec<_>>>()?;
+
+    // An idle region closes within this time (docs/internals/checksums.md).
+    pause(Duration::from_secs(30));
+    Host::connect(&neighbour_nqn)?.fill(near)?;
+    Node::ALL.into_iter().try_for_each(|node| Fault::Kill.strike(fabric, node))?;
+    stored[..3].iter().try_for_each(|stored| stored.damage(ALL, Damage::Flipped))?;
+    stored[2].damage(ONE, Damage::Flipped)?;
+    stored[3].damage(ALL, Damage::Misplaced)?;
+    // The first replica is alone until the set version has changed, and it has looked for its suspects.
+    Node::ALL
+        .into_iter()
+        .filter(|node| *node != second)
+        .try_for_each(|node| Fault::Kill.heal(fabric, node))?;
+    fabric.degraded(both.name)?;
+    both.shows(&[("unverifiedBlocks", 2)])?;
+    Fault::Kill.heal(fabric, second)?;
+
+    for (volume, nqn, tag) in [(&lone, &nqns[0], single), (&both, &nqns[1], pair)] {
+        fabric.healthy(volume.name)?;
+        let host = Host::connect(nqn)?;
+        expect_media_error(&host, ALL)?;
+        host.check(tag, (0..BLOCKS).filter(|block| *block != ALL))?;
+        ensure!(volume.scrub().is_err(), "the scrub of {} finds nothing", volume.name);
+    }
+    // The volume and its snapshot have lost one block each.
+    lone.shows(&[("lostBlocks", 2)])?;
+    both.shows(&[("conflictingBlocks", 1)])?;
+    Host::connect(&nqns[1])?.write(pair, ALL)?;
+    both.scrub()?;
+    stored[2..].iter().try_for_each(Stored::check)?;
+    fabric.delete("snapshots", lone.name)?;
+    [lone, both, neighbour].iter().try_for_each(Volume::delete)
+}
+
+fn expect_media_error(host: &Host, block: u64) -> Result<()> {
+    match host.read(block, 1).map(drop) {
+        Err(BlockingError::Status { status, .. }) if status.bare() == Status::UNRECOVERED_READ => Ok(()),
+        other => bail!("the read of block {block} ended with {other:?}"),
+    }
 }
 
 /// Kills the target, and then all daemons, under writes. A restart resets the counts, so each is checked.

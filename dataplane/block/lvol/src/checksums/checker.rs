@@ -298,7 +298,7 @@ impl Checker {
     }
 
     /// Copies the entries of units, without their locks.
-    async fn entries(&self, units: Range<u64>) -> Result<Vec<Entry>, IoError> {
+    pub(crate) async fn entries(&self, units: Range<u64>) -> Result<Vec<Entry>, IoError> {
         let mut entries = Vec::new();
         for part in aligned_parts(units, PAGE_UNITS) {
             let page = self.pin(part.start / PAGE_UNITS, false).await?;

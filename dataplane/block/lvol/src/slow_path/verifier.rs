@@ -85,6 +85,28 @@ impl Verifier {
         Ok(digest)
     }
 
+    /// Lists the unverified pages that have a stored checksum, and fail it. Only a crash or a failed write
+    /// leaves such pages. Data is read only where a checksum is not trusted.
+    pub async fn mismatches(&self, range: Range<u64>) -> Result<Vec<Range<u64>>, IoError> {
+        let (start, none) = (range.start, Vec::<Range<u64>>::new());
+        self.fold(Access::Read, range, none, async move |checker, runs, pages, units| {
+            let entries = checker.entries(units.clone()).await?;
+            if entries.iter().all(|entry| entry.is_trusted() || entry.crc().is_none()) {
+                return Ok(());
+            }
+            for ((page, entry), check) in pages.zip(entries).zip(checker.verify(units).await?) {
+                let at = start + page as u64 * UNIT_BYTES;
+                match runs.last_mut() {
+                    _ if entry.crc().is_none() || !matches!(check, PageCheck::Unverified(_)) => {}
+                    Some(run) if run.end == at => run.end += UNIT_BYTES,
+                    _ => runs.push(at..at + UNIT_BYTES),
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+
     /// Trusts each unverified page whose content still has the given CRC, and returns their number.
     pub async fn adopt(&self, offset: u64, crcs: &[Option<u32>]) -> Result<u64, IoError> {
         let (range, crcs) = (offset..offset.saturating_add(crcs.len() as u64 * UNIT_BYTES), crcs.to_vec());

@@ -1,16 +1,18 @@
 //! Reader of a committed snapshot: its data, and its changes since another one.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_bdev::BlockSize;
 use basalt_ids::VolumeId;
-use basalt_lvol::layout::{PAGE_BYTES, UNIT_BYTES, VolumeRecord};
+use basalt_lvol::layout::{PAGE_BYTES, VolumeRecord};
 use basalt_lvol::{Change, LogicalVolume, PoolClient, VolumeStatus};
 use basalt_replica_wire::LOST_AFTER;
 
 use super::transfer::{Transfer, check_transfer};
 use super::{AccessError, SnapshotAccess, listed};
+use crate::integrity::mismatched_pages;
 use crate::node::Node;
 use crate::replication::{ReplicaSpec, holds};
 
@@ -83,7 +85,8 @@ impl SnapshotReader {
     /// Reads whole pages of 4 KiB, and verifies their checksums if they have any. Ciphertext stays as it is.
     /// Returns the data with zeroes in place of lost pages, and the offsets of those.
     ///
-    /// A page is lost if it stays bad for [`LOST_AFTER`], and no other holder has it.
+    /// A page is lost if it stays bad for [`LOST_AFTER`], and no other holder has it. So is an unverified
+    /// page on which the holders are tied.
     ///
     /// # Errors
     /// [`AccessError::BadBlock`]; [`AccessError::NotHere`] once the snapshot is deleted.
@@ -92,6 +95,7 @@ impl SnapshotReader {
         // Memory that is filled here causes no page faults on the reactor. Zeroes would be mapped lazily.
         let (id, mut data) = (self.id, vec![u8::MAX; bytes]);
         let read = self.access.call(move |node| async move {
+            let tied = compare_unverified(&node, id, offset..offset + bytes as u64).await?;
             let mut bad = read(&node, id, offset, &mut data).await?;
             for pause in [Duration::ZERO, LOST_AFTER] {
                 if bad.is_empty() {
@@ -105,6 +109,12 @@ impl SnapshotReader {
                 );
                 for (at, page) in pages.filter(|(at, _)| before.binary_search(at).is_ok()) {
                     bad.extend(read(&node, id, at, page).await?);
+                }
+            }
+            for (at, page) in (offset..).step_by(PAGE_BYTES).zip(data.chunks_mut(PAGE_BYTES)) {
+                if let (true, Err(place)) = (tied.contains(&at), bad.binary_search(&at)) {
+                    page.fill(0);
+                    bad.insert(place, at);
                 }
             }
             Ok((data, bad))
@@ -121,14 +131,29 @@ async fn read(node: &Node, id: VolumeId, offset: u64, data: &mut [u8]) -> Result
     }
 }
 
-/// Fetches bad pages from the other holders, if there are any. Without checksums that fails, and the backup
-/// goes on at another holder.
-async fn repair(node: &Node, id: VolumeId, bad: &[u64]) -> Result<(), AccessError> {
-    if ReplicaSpec::of(&listed(node, id)?.0).is_none_or(ReplicaSpec::is_last_in_sync) {
-        return Ok(());
+/// Compares the pages that a crash has left unverified with the other holders. Returns those that are tied.
+async fn compare_unverified(node: &Node, id: VolumeId, range: Range<u64>) -> Result<Vec<u64>, AccessError> {
+    let device = Held::find(node, id)?.device;
+    if !device.has_checksums() || !has_other_holders(node, id)? {
+        return Ok(Vec::new());
     }
-    let pages = bad.iter().map(|offset| *offset..offset + UNIT_BYTES);
-    node.integrity.repair(id, pages).await.map_err(|cause| AccessError::BadBlock { offset: bad[0], cause })
+    match mismatched_pages(&device.verifier(&node.handle), range).await {
+        Ok(pages) => repair(node, id, &pages).await,
+        Err(error) => Held::find(node, id).and(Err(error.into())),
+    }
+}
+
+/// Fetches pages from the other holders, if there are any, and returns those that none can settle. Without
+/// checksums that fails, and the backup goes on at another holder.
+async fn repair(node: &Node, id: VolumeId, pages: &[u64]) -> Result<Vec<u64>, AccessError> {
+    if pages.is_empty() || !has_other_holders(node, id)? {
+        return Ok(Vec::new());
+    }
+    node.integrity.repair(id, pages).await.map_err(|cause| AccessError::BadBlock { offset: pages[0], cause })
+}
+
+fn has_other_holders(node: &Node, id: VolumeId) -> Result<bool, AccessError> {
+    Ok(ReplicaSpec::of(&listed(node, id)?.0).is_some_and(|spec| !spec.is_last_in_sync()))
 }
 
 /// Committed snapshot in a pool of this node.

@@ -3,19 +3,20 @@
 //! Each local copy of a volume or snapshot whose policy asks for checksums has up to two tasks. One enables
 //! the checksums, and then counts the copy's bad and unverified blocks for the report (`census`). The other
 //! settles suspect blocks and runs full scrubs (`scrub`), through the mirror or on the local copy (`source`).
-//! A replica whose mirror runs on another node has no such task.
+//! A replica whose mirror runs on another node has no such task. Backups and restores have their snapshot
+//! repaired first (`copies`).
 //!
 //! No job waits for these tasks. They are aborted when the copy leaves the desired state, its pool closes or
 //! the agent stops. They never ring the reconciler, which passes once a second while a pool is open.
 
 mod census;
+mod copies;
 mod scrub;
 mod slots;
 mod source;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,10 +28,10 @@ use basalt_ids::{Epoch, VolumeId};
 use basalt_lvol::{LogicalVolume, PoolClient, VolumeStatus};
 use basalt_mirror::{RebuildLimiter, Scrubber};
 use basalt_reactor::Task;
-use basalt_replica_wire::{CallError, ScrubRecord};
+use basalt_replica_wire::ScrubRecord;
 
+pub(crate) use self::copies::mismatched_pages;
 use self::slots::Slots;
-use self::source::Source;
 use crate::config::{AgentConfig, DataScrubSettings};
 use crate::notify::Notify;
 use crate::replication::{Dependencies, ReplicaSpec, Replication};
@@ -161,21 +162,6 @@ impl Integrity {
             report.integrity = copy.device.has_checksums().then(|| shown.clone());
             report.shortfall = report.shortfall.take().or_else(|| copy.problem.borrow().clone());
         }
-    }
-
-    /// Scrubs some pages of a snapshot at once. Fails unless all its in-sync holders can be reached.
-    pub(crate) async fn repair(
-        &self,
-        id: VolumeId,
-        pages: impl Iterator<Item = Range<u64>>,
-    ) -> Result<(), CallError> {
-        let copy = self.entries.borrow().get(&id).map(|entry| Rc::clone(&entry.copy));
-        let copy = copy.ok_or_else(|| CallError::Failed("it has no checksums".to_owned()))?;
-        let mut source = Source::new(&copy, None, 0)?;
-        for page in pages {
-            source.step(page).await?;
-        }
-        Ok(())
     }
 
     /// Aborts the tasks of a copy whose pool is about to close.

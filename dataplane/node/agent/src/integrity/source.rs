@@ -21,7 +21,7 @@ const BUSY_FACTOR: u32 = 8;
 /// Longest step that counts for a pause.
 const PAUSE_BASE_MAX: Duration = Duration::from_millis(100);
 /// Failed attempts after which a pass goes on without the holders that do not answer.
-const ATTEMPTS_WITH_ALL: u32 = 3;
+pub(super) const ATTEMPTS_WITH_ALL: u32 = 3;
 
 /// Blocks that a pass visits.
 #[derive(Clone, Copy)]
@@ -196,8 +196,11 @@ fn local_steps(
     holders: Vec<Rc<dyn Link>>,
     failures: u32,
 ) -> Result<Steps<'static>, CallError> {
-    let peers = ReplicaSpec::of(&copy.spec.borrow())
-        .map_or(0, |spec| spec.in_sync().filter(|peer| peer.id != spec.local.id).count());
+    // A replica of a volume that is out of sync may still have a page, and only a mirror can ask it.
+    let peers = ReplicaSpec::of(&copy.spec.borrow()).map_or(0, |spec| {
+        let others = spec.replication.replicas.iter().filter(|peer| peer.id != spec.local.id);
+        others.filter(|peer| peer.role.is_member() || spec.source().is_none()).count()
+    });
     let has_absent_peers = holders.len() < peers;
     let local =
         LocalScrub::new(&copy.shared.node.handle, &copy.pool, copy.id, holders, copy.shared.deadline)?;

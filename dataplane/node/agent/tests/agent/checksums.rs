@@ -5,15 +5,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use basalt_agent::{Agent, AgentConfig, DesiredNode, DesiredVolume, DiskHealth, Reason, VolumeHealth};
+use basalt_agent::{
+    Agent, AgentConfig, Content, DesiredNode, DesiredVolume, DiskHealth, Reason, VolumeHealth,
+};
 use basalt_bdev::MeteredDevice;
 use basalt_desired::{IntegrityReport, ReplicaRole};
 use basalt_device_mem::{DelayDevice, Delays};
+use basalt_dma::Buffer;
 use basalt_lvol::VolumeStatus;
+use basalt_nvme_wire::Status;
+use basalt_nvmf_host::{Data, IoCommand};
 use basalt_reactor::Handle;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
-use crate::cluster::{Cluster, replication};
+use crate::cluster::{Cluster, HOST, one_block, replication};
 use crate::node::{Node, desired, eventually, holders, settled, tombstone, wanted};
 use crate::rot::rot;
 use crate::snapshots::snapshot;
@@ -198,10 +203,22 @@ fn a_local_scrub_yields_to_a_host_but_not_to_the_scrub_of_a_peer() {
 
 /// Cluster whose first nodes hold volume 1, which begins with twos, and its snapshot 2 with ones.
 fn with_snapshot(nodes: usize) -> Cluster {
+    let mut cluster = with_ones(nodes);
+    take_snapshot(&mut cluster, nodes);
+    cluster.write(0, 2).unwrap();
+    cluster
+}
+
+/// Cluster whose first nodes hold volume 1, which begins with ones.
+fn with_ones(nodes: usize) -> Cluster {
     let mut cluster = Cluster::new();
     cluster.volumes[0].policy.checksums = true;
     let mut cluster = cluster.serve(nodes);
     cluster.write(0, 1).unwrap();
+    cluster
+}
+
+fn take_snapshot(cluster: &mut Cluster, nodes: usize) {
     let held = |role| {
         checked(DesiredVolume { replication: Some(replication(&vec![role; nodes])), ..snapshot(2, 1) }, None)
     };
@@ -213,8 +230,62 @@ fn with_snapshot(nodes: usize) -> Cluster {
     cluster.volumes[1] = held(ReplicaRole::InSync);
     cluster.send();
     cluster.until(|cluster| (0..nodes).all(|node| cluster.is_online(node, 2)));
-    cluster.write(0, 2).unwrap();
-    cluster
+}
+
+#[test]
+fn a_thick_restore_asks_all_holders_for_a_bad_block() {
+    for absent in [&[][..], &[1], &[1, 2]] {
+        let mut cluster = with_snapshot(3);
+        let (handle, node, agent) = (cluster.handle(0), Rc::clone(&cluster.nodes[0]), cluster.agent(0));
+        cluster.run(0, async move { rot_block(&handle, &node, &agent, 2, 0).await });
+        absent.iter().for_each(|node| cluster.kill(*node));
+        let content = Content::RestoredFrom(volume_id(2));
+        cluster.volumes.push(checked(DesiredVolume { content, thin: false, ..wanted(3, MIB) }, None));
+        cluster.send();
+        if absent.len() == 2 {
+            cluster.until(|cluster| {
+                let health = cluster.report(0, 3).map(|report| report.health);
+                matches!(health, Some(VolumeHealth::Unavailable(problem)) if problem.reason == Reason::CopyFailed)
+            });
+            cluster.start(2);
+            cluster.send();
+        }
+        cluster.until(|cluster| cluster.is_online(0, 3));
+        assert_eq!(cluster.stored(0, 3), Some(1), "{absent:?}");
+    }
+}
+
+#[test]
+fn a_tie_after_a_crash_is_reported_and_is_lost_in_a_backup() {
+    let mut cluster = with_ones(2);
+    cluster.pass(40);
+    // The pool's region opens again, and the dirty mark goes before it closes.
+    cluster.write(64, 2).unwrap();
+    cluster.until(|cluster| is_clean(cluster, 0) && is_clean(cluster, 1));
+    for node in 0..2 {
+        let (_, at) = cluster.agent(node).pool("pool").unwrap().locate_data(volume_id(1), 0).unwrap();
+        cluster.kill(node);
+        let (handle, disks) = (cluster.handle(HOST), Rc::clone(&cluster.nodes[node]));
+        cluster.run(HOST, async move { rot(&handle, &disks, "/disk", at + node as u64).await });
+        cluster.start(node);
+    }
+    cluster.move_to(0);
+    let seen = |cluster: &Cluster| cluster.report(0, 1)?.integrity;
+    cluster.until(|cluster| seen(cluster).is_some_and(|seen| seen.conflicts == 1));
+    let read = IoCommand::Read(one_block(0)).with(1, Data::ToHost(Buffer::zeroed(512)));
+    assert_eq!(cluster.command(read), Err(Status::UNRECOVERED_READ));
+
+    take_snapshot(&mut cluster, 2);
+    cluster.pass(2);
+    let access = cluster.agent(0).snapshot_access();
+    let read = cluster.run(0, async move { access.open(volume_id(2)).await?.read(0, 8192).await });
+    assert_eq!(read.unwrap(), (vec![0; 8192], vec![0]));
+}
+
+/// True if a node's replica has no dirty mark.
+fn is_clean(cluster: &Cluster, node: usize) -> bool {
+    let stored = cluster.agent(node).pool("pool").unwrap().member_record(volume_id(1));
+    stored.and_then(|stored| stored.record).is_some_and(|record| record.dirty.is_empty())
 }
 
 #[test]

@@ -13,6 +13,7 @@ const STORE_SCRUB: u8 = 14;
 const REPAIR: u8 = 15;
 const DIGEST: u8 = 16;
 const PREPARE: u8 = 17;
+const MISMATCHES: u8 = 18;
 const VERIFIED: u8 = 0;
 const UNVERIFIED: u8 = 1;
 const BAD: u8 = 2;
@@ -27,6 +28,7 @@ impl Writer {
             ScrubCall::Suspects(from) => begin(SUSPECTS).words(&[*from]),
             ScrubCall::Verify(range) => begin(VERIFY).words(&[range.start, range.end]),
             ScrubCall::Digest(range) => begin(DIGEST).words(&[range.start, range.end]),
+            ScrubCall::Mismatches(range) => begin(MISMATCHES).words(&[range.start, range.end]),
             ScrubCall::Adopt { offset, checksums } => {
                 let head = begin(ADOPT).words(&[*offset]).count(checksums.len());
                 checksums
@@ -59,6 +61,7 @@ impl Reader<'_> {
             SUSPECTS => ScrubCall::Suspects(self.word()?),
             VERIFY => ScrubCall::Verify(self.range()?),
             DIGEST => ScrubCall::Digest(self.range()?),
+            MISMATCHES => ScrubCall::Mismatches(self.range()?),
             ADOPT => ScrubCall::Adopt {
                 offset: self.word()?,
                 checksums: self.list(PAGES_MAX, |reader| reader.optional(Self::checksum), |_, _| true)?,

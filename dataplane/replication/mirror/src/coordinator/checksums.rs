@@ -1,16 +1,19 @@
 //! Background calls about checksums: hints of coming writes, and the questions that end
-//! [doubts](crate::doubts). A session has one of each in flight. Their failure costs only speed.
+//! [doubts](crate::doubts). A session has one of each in flight. Their failure costs only speed. The
+//! coordinator's part in the [witnesses](crate::witnesses) is here too.
 
 use std::mem;
 use std::rc::Rc;
 use std::time::Duration;
 
 use basalt_clock::mark;
+use basalt_desired::ReplicaRole;
 use basalt_replica_wire::{Call, CallError, Reply, ScrubCall, Suspects};
 use futures::future::join_all;
 
 use super::session::OpenSession;
-use super::{Coordinator, RETRY_MAX, unless};
+use super::takeover::CacheState;
+use super::{Coordinator, RETRY_MAX, State, unless};
 use crate::span::Span;
 
 /// Pause between two walks over the regions in doubt.
@@ -44,6 +47,33 @@ impl Coordinator {
         unless(self.until(|_| !session.is_live()), walks).await;
     }
 
+    /// Takes a witness's vote on the dirty regions away, if the takeover has kept a surer cache.
+    pub(super) fn weigh_cache(&self, state: &State, session: &OpenSession) {
+        if Some(CacheState::of(&session.raised)) < state.kept_cache {
+            self.shared.integrity.change_witnesses(|witnesses| witnesses.distrust_cache(session.replica));
+        }
+    }
+
+    /// Gives up the witnesses that the control plane has removed, and the absent ones once it rebuilds a new
+    /// replica. It removes those only after that rebuild, which must not wait for them.
+    pub(super) fn give_up_witnesses(&self, state: &State) {
+        self.shared.integrity.change_witnesses(|witnesses| {
+            let mut replicas = state.desired.replicas.iter();
+            let is_replacing =
+                replicas.any(|it| it.role == ReplicaRole::Rebuilding && !witnesses.contains(it.id));
+            witnesses.retain(|id| {
+                state.role(id).is_some_and(|role| !is_replacing || role != ReplicaRole::OutOfSync)
+            });
+        });
+    }
+
+    /// True if the only in-sync replica may have unverified pages that a witness has yet to vote on.
+    pub(super) fn awaits_witness(&self, state: &State) -> bool {
+        let [only] = &state.live(&state.in_sync_set())[..] else { return false };
+        let witnesses = &self.shared.integrity.state().witnesses;
+        only.peer.doubts.spans().into_iter().any(|span| witnesses.of(span).any(|id| id != only.replica))
+    }
+
     /// Clears the regions without suspects. A `paced` walk pauses after each of the others.
     async fn walk_doubts(&self, session: &OpenSession, paced: bool) {
         let (doubts, mut from) = (&session.peer.doubts, 0);
@@ -57,6 +87,7 @@ impl Coordinator {
                 _ => return,
             };
             doubts.clear(Span { start, end: suspect.unwrap_or(next) });
+            self.shared.wake_tasks.notify();
             from = suspect.map_or(next, |offset| doubts.next_region(offset));
             match suspect {
                 Some(_) if paced => self.handle.sleep(RETRY_MAX).await,

@@ -146,6 +146,10 @@ impl Coordinator {
             let unexpected =
                 state.log.record_return(session.replica, &session.raised, state.desired.set_version);
             state.chunks.distrust(state.log.geometry, session.replica, &unexpected);
+            self.shared.integrity.change_witnesses(|witnesses| {
+                witnesses.distrust(session.replica, state.log.geometry, &unexpected);
+            });
+            self.weigh_cache(state, session);
             state.sessions.insert(session.replica, Rc::clone(session));
             state.report.rebuilds.insert(session.replica, 0);
         });
@@ -166,6 +170,10 @@ impl Coordinator {
         debug!(volume = self.name(), replica = %session.replica, "replica is rebuilt and required for writes");
         self.edit(|state| {
             state.required.insert(session.replica, index);
+            self.shared.integrity.change_witnesses(|witnesses| {
+                let unequal = self.shared.needs_resync.load();
+                witnesses.note_join(&state.log, state.required.keys().copied(), &unequal);
+            });
             state.chunks.missed.insert(session.replica, ChunkMap::new(state.log.geometry));
             state.report.failures.remove(&session.replica);
         });

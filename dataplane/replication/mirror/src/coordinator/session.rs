@@ -198,6 +198,7 @@ impl Coordinator {
         let is_read_only = is_local && device.info().read_only();
         let was_served = raised.record.is_some() || raised.damaged;
         let peer = Arc::new(Peer {
+            replica,
             device,
             is_local,
             is_read_only,

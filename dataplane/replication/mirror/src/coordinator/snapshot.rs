@@ -1,7 +1,7 @@
 //! Snapshots: the same point in the order of writes, captured on every in-sync replica.
 //!
-//! One task takes the snapshots that the desired state lists. It waits until the resync is done and no
-//! required replica has failed. An attempt then has these steps:
+//! One task takes the snapshots that the desired state lists. It waits until the resync is done, no required
+//! replica has failed, and no page awaits a witness. An attempt then has these steps:
 //!
 //! 1. Flush while hosts still write, to keep the freeze short.
 //! 2. Freeze: new writes wait, and reads go on.
@@ -37,9 +37,12 @@ impl Coordinator {
     pub(super) async fn take_snapshots(self: Rc<Self>) {
         let mut failures = 0_u32;
         loop {
-            let is_steady =
-                || self.shared.needs_resync.is_empty() && self.shared.replica_set().has_all_required();
-            self.until(|state| state.snapshots_due().next().is_some() && is_steady()).await;
+            let is_steady = |state: &State| {
+                self.shared.needs_resync.is_empty()
+                    && self.shared.replica_set().has_all_required()
+                    && !self.awaits_witness(state)
+            };
+            self.until(|state| state.snapshots_due().next().is_some() && is_steady(state)).await;
             let due: Vec<_> = self.state.borrow().snapshots_due().collect();
             for id in due {
                 let began = self.handle.now();

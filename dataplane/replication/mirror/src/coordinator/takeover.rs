@@ -38,6 +38,7 @@ use super::{Coordinator, RETRY_FIRST, RETRY_MAX, unless};
 use crate::chunk_log::ChunkLog;
 use crate::chunk_map::ChunkMap;
 use crate::shared::MASK_BITS;
+use crate::witnesses::Witnesses;
 
 /// Failed attempts in a row after which a replica's fence is considered failing. A dead process refuses them
 /// at once.
@@ -52,7 +53,7 @@ enum Fence {
 
 /// Trust in a replica's write cache, from least to most.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum CacheState {
+pub(super) enum CacheState {
     /// Unflushed writes may be lost.
     Lost,
     /// The boot id is unchanged, but the replica's process has restarted. It may have died before it could
@@ -82,6 +83,11 @@ impl Coordinator {
             if !planted!("mirror-no-resync") {
                 self.shared.needs_resync.store(&state.log.dirty.iter().filter(is_unequal).collect());
             }
+            let kept = sessions.iter().filter(|session| session.is_live()).count();
+            self.shared.integrity.change_witnesses(|witnesses| {
+                *witnesses = Witnesses::new(&state.log, members.iter().copied(), kept);
+            });
+            sessions.iter().for_each(|session| self.weigh_cache(state, session));
             state.required = members.iter().copied().zip(0..MASK_BITS).collect();
             for session in sessions.iter().filter(|session| session.is_live()) {
                 state.log.missed.insert(session.replica, Regions::default());
@@ -205,6 +211,7 @@ impl Coordinator {
             .map(|(_, raised)| CacheState::of(raised))
             .max()
             .filter(|_| !state.log.dirty.is_empty());
+        state.kept_cache = best_cache;
         self.shared.majority_vote.store(best_cache == Some(CacheState::ProbablyIntact), SeqCst);
         for session in sessions {
             if Some(rank(&session.raised)) < best {
@@ -220,7 +227,7 @@ impl Coordinator {
 }
 
 impl CacheState {
-    fn of(raised: &Raised) -> Self {
+    pub(super) fn of(raised: &Raised) -> Self {
         match raised {
             Raised { record: Some(_), intact: true, restarted: false, .. } => Self::Intact,
             Raised { record: Some(_), intact: true, .. } => Self::ProbablyIntact,

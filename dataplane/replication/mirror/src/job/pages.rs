@@ -1,49 +1,52 @@
 //! Repair of a volume with checksums, page by page (docs/internals/repair.md). Reads, resyncs, rebuilds and
 //! scrubs share it.
 //!
-//! All in-sync replicas are read under the range lock. A content that most of the readable ones have wins.
-//! Without one, the replicas are asked for the states of their pages, and the verdict decides. Only in-sync
-//! replicas vote, and the takeover has already dropped those that may lack a write which another has.
+//! All in-sync replicas are read under the range lock, a [vote](super::vote) chooses the content of each
+//! page, and the replicas that lack it are rewritten.
 
 use basalt_bdev::{IoError, Operation};
-use basalt_clock::{mark, planted};
 use basalt_dma::{Lent, Payload};
-use basalt_replica_wire::{Call, CallError, PageCheck, ScrubCall, Scrubbed, winning_copy};
+use basalt_replica_wire::{Call, ScrubCall, Scrubbed};
 use tracing::debug;
 
-use super::scrub::Checks;
+use super::vote::Vote;
 use super::{Job, POOL_FULL, bytes};
 use crate::shared::{ReplicaMask, indexes};
 use crate::span::{PAGE_BYTES, Span, merged};
 
 /// Result of a repair.
 pub(super) struct Repaired {
-    /// Content of the span, with zeroes for the unreadable pages.
+    /// Content of the span, with zeroes for the unreadable pages and the conflicts.
     pub(super) data: Lent,
     /// Pages that no in-sync replica can read.
     pub(super) unreadable: Vec<Span>,
-    /// Runs of pages on which the in-sync replicas are tied.
-    pub(super) conflicts: Vec<Span>,
+    /// Pages whose vote is tied, each with the witnesses that took part.
+    pub(super) conflicts: Vec<(Span, ReplicaMask)>,
     pub(super) counts: Scrubbed,
 }
 
 /// Content of a span on one replica.
-struct Content {
-    index: usize,
-    is_in_sync: bool,
+pub(super) struct Content {
+    pub(super) index: usize,
+    pub(super) is_in_sync: bool,
     /// Data of each page; `None` for a bad one.
     pages: Vec<Option<Lent>>,
 }
 
 impl Content {
-    fn page(&self, nth: usize) -> Option<&[u8]> {
+    pub(super) fn page(&self, nth: usize) -> Option<&[u8]> {
         self.pages[nth].as_ref().map(bytes)
+    }
+
+    /// Page of the replica with an index.
+    pub(super) fn of(all: &[Self], index: usize, nth: usize) -> Option<&[u8]> {
+        all.iter().find(|content| content.index == index)?.page(nth)
     }
 }
 
 impl Job {
     /// Repairs the locked pages of a segment on the in-sync replicas. Those in `suspect` get the same
-    /// content too. If that is all of them, as in a resync, a conflict may be a torn write: either side wins.
+    /// content too. That is all of them in a resync.
     pub(super) async fn repair_pages(&self, span: Span, suspect: ReplicaMask) -> Result<Repaired, IoError> {
         let first = self.queue.reader(ReplicaMask::MAX).ok_or(IoError::Fenced)?;
         let mut contents = Vec::new();
@@ -53,46 +56,54 @@ impl Job {
                 contents.extend(self.read_pages(index, span).await);
             }
         }
-        let sources: Vec<_> = contents.iter().filter(|content| content.is_in_sync).collect();
-        let checks = self.verify_if_disputed(span, &sources).await?;
+        let destinations = contents.len();
+        let votes = self.vote(span, &mut contents, suspect == ReplicaMask::MAX).await?;
         let (mut data, mut counts) = (self.buffer(span.len()), Scrubbed::default());
-        let (mut decided, mut disputed, mut unreadable) = (Vec::new(), Vec::new(), Vec::new());
-        for (nth, page) in span.chunks(PAGE_BYTES).enumerate() {
-            let Some(nearest) = sources.iter().find_map(|source| source.page(nth)) else {
-                data[span.locate(page)].fill(0);
-                unreadable.push(page);
-                counts.lost += 1;
-                continue;
-            };
-            let of = |index| sources.iter().find(|source| source.index == index)?.page(nth);
-            let winner = majority(&sources, nth).or_else(|| winning_content(checks.as_ref()?, page, of));
-            data[span.locate(page)].copy_from_slice(winner.unwrap_or(nearest));
-            if winner.is_none() && suspect != ReplicaMask::MAX {
-                disputed.push(page);
-                counts.conflicts += 1;
-                counts.lost += u64::from(sources.iter().any(|source| source.page(nth).is_none()));
-            } else if contents.iter().any(|content| content.page(nth) != winner.or(Some(nearest))) {
-                decided.push((nth, page));
-                counts.repaired += 1;
+        let (mut decided, mut conflicts, mut unreadable) = (Vec::new(), Vec::new(), Vec::new());
+        let (destinations, mut has_outvoted) = (&contents[..destinations], false);
+        let sources = || destinations.iter().filter(|content| content.is_in_sync);
+        data.fill(0);
+        for ((nth, page), vote) in span.chunks(PAGE_BYTES).enumerate().zip(votes) {
+            match vote {
+                Vote::Winner(index) => {
+                    let winner = Content::of(&contents, index, nth).expect("a winner was read");
+                    data[span.locate(page)].copy_from_slice(winner);
+                    has_outvoted |= sources().any(|source| source.page(nth).is_some_and(|own| own != winner));
+                    if destinations.iter().any(|content| content.page(nth) != Some(winner)) {
+                        decided.push((nth, page));
+                        counts.repaired += 1;
+                    }
+                }
+                Vote::Conflict(witnesses) => {
+                    let peers = sources().filter_map(|source| self.queue.peer(source.index));
+                    peers.for_each(|peer| peer.doubts.note_conflict(page));
+                    conflicts.push((page, witnesses));
+                    counts.conflicts += 1;
+                    counts.lost += u64::from(sources().any(|source| source.page(nth).is_none()));
+                }
+                Vote::Unreadable => {
+                    unreadable.push(page);
+                    counts.lost += 1;
+                }
             }
         }
-        let data = data.into_lent();
-        for content in &contents {
+        let (data, read_only) = (data.into_lent(), self.queue.replica_set().read_only);
+        for content in destinations.iter().filter(|content| read_only & 1 << content.index == 0) {
             self.rewrite(content, &decided, span, &data).await?;
         }
         // Flush, so that a power failure cannot undo the repair after a host has read its result.
-        if !decided.is_empty() && (self.needs_resync(span) || checks.is_some()) {
+        if has_outvoted || (!decided.is_empty() && self.needs_resync(span)) {
             // The caller would take a media error for an unreadable page.
             self.flush().await.map_err(|error| {
                 debug!(offset = span.start, %error, "cannot flush a repair");
                 IoError::Fenced
             })?;
         }
-        Ok(Repaired { data, unreadable, conflicts: merged(disputed), counts })
+        Ok(Repaired { data, unreadable, conflicts, counts })
     }
 
     /// Reads a span from one replica, page by page if one is bad. `None` if its session ends.
-    async fn read_pages(&self, index: usize, span: Span) -> Option<Content> {
+    pub(super) async fn read_pages(&self, index: usize, span: Span) -> Option<Content> {
         let is_in_sync = || self.queue.replica_set().readable() & 1 << index != 0;
         let read = async |part| {
             let mut outcome = self.read_from(index, part, Payload::None).await;
@@ -109,20 +120,6 @@ impl Job {
             });
         }
         Some(Content { index, is_in_sync: was_in_sync && is_in_sync(), pages })
-    }
-
-    /// Asks for the states of the pages if one has no majority. `None` also if a replica cannot tell them.
-    async fn verify_if_disputed(&self, span: Span, sources: &[&Content]) -> Result<Option<Checks>, IoError> {
-        let is_disputed =
-            |nth| majority(sources, nth).is_none() && sources.iter().any(|source| source.page(nth).is_some());
-        if !(0..span.chunks(PAGE_BYTES).count()).any(is_disputed) {
-            return Ok(None);
-        }
-        match self.verify(sources.iter().fold(0, |mask, source| mask | 1 << source.index), span).await {
-            Ok(checks) => Ok(Some(checks)),
-            Err(CallError::NotReady | CallError::Failed(_)) => Ok(None),
-            Err(_) => Err(IoError::Fenced),
-        }
     }
 
     /// Writes those of the numbered `pages` in which a replica lacks the `data` of the span.
@@ -163,25 +160,4 @@ impl Job {
         }
         Ok(())
     }
-}
-
-/// Content that more than half of the readable copies of a page have.
-fn majority<'a>(sources: &[&'a Content], nth: usize) -> Option<&'a [u8]> {
-    let readable = || sources.iter().copied().filter_map(|source| source.page(nth));
-    readable().find(|page| readable().filter(|other| other == page).count() * 2 > readable().count())
-}
-
-/// Content that wins the verdict. `of` gives that of the replica with an index.
-fn winning_content<'a>(
-    checks: &Checks,
-    page: Span,
-    of: impl Fn(usize) -> Option<&'a [u8]>,
-) -> Option<&'a [u8]> {
-    let (replicas, copies): (Vec<_>, Vec<_>) = checks.of(page).unzip();
-    let mut winner = winning_copy(&copies, |nth| of(replicas[nth]))?;
-    mark!("rot-verified-copy-wins");
-    if planted!("mirror-resync-prefers-unverified") {
-        winner = copies.iter().position(|check| matches!(check, PageCheck::Unverified(_)))?;
-    }
-    of(replicas[winner])
 }

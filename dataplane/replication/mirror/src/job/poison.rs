@@ -14,8 +14,8 @@ use crate::shared::ReplicaMask;
 use crate::span::{PAGE_BYTES, Span};
 
 impl Job {
-    /// Copies a locked span with unreadable pages from the in-sync replicas to the `destinations`. Fails with
-    /// [`IoError::Medium`] while one of these pages may yet become readable.
+    /// Copies a locked span with unreadable or tied pages from the in-sync replicas to the `destinations`.
+    /// Fails with [`IoError::Medium`] while an unreadable page may yet become readable.
     pub(super) async fn copy_with_poison(
         &self,
         span: Span,
@@ -43,14 +43,15 @@ impl Job {
         self.flush().await
     }
 
-    /// Poisons locked pages on rebuilding replicas. Their copy of one side would decide a conflict.
-    pub(super) async fn withhold(
+    /// Poisons locked pages on rebuilding replicas. Their copy of one side would decide a conflict. A witness
+    /// keeps its page, which is one of the sides.
+    async fn withhold(
         &self,
-        conflicts: &[Span],
+        conflicts: &[(Span, ReplicaMask)],
         destinations: ReplicaMask,
     ) -> Result<(), IoError> {
-        for run in conflicts {
-            self.send_poison(*run, destinations & !self.queue.replica_set().in_sync).await?;
+        for (page, witnesses) in conflicts {
+            self.send_poison(*page, destinations & !self.queue.replica_set().in_sync & !witnesses).await?;
         }
         Ok(())
     }

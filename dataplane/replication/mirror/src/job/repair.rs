@@ -62,7 +62,7 @@ impl Job {
     ) -> Result<u64, IoError> {
         let claim = self.lock(span).await?;
         let _claim = (!planted!("mirror-rebuild-without-range-lock")).then_some(claim);
-        let (data, conflicts) = match self.read_sources(span).await {
+        let data = match self.read_sources(span).await {
             Err(IoError::Medium) if self.shared().integrity.may_poison() => {
                 return Box::pin(self.copy_with_poison(span, 1 << index)).await.map(|()| span.bytes());
             }
@@ -79,21 +79,24 @@ impl Job {
         for run in &runs {
             self.write_to(index, *run, &data.slice(span.locate(*run).start, run.len())).await?;
         }
-        self.withhold(&conflicts, 1 << index).await?;
         Ok(runs.into_iter().map(Span::bytes).sum())
     }
 
-    /// Reads a locked segment for a rebuild, and returns it with its conflicts. With checksums all sources
-    /// are compared, because a copy of a stale page would give it the majority in the next scrub.
-    async fn read_sources(&self, span: Span) -> Result<(Lent, Vec<Span>), IoError> {
+    /// Reads a locked segment for a rebuild. With checksums all sources are compared, because a copy of a
+    /// stale page would give it the majority in the next scrub. A conflict is a media error.
+    async fn read_sources(&self, span: Span) -> Result<Lent, IoError> {
         let has_peers = self.queue.replica_set().readable().count_ones() > 1;
         if has_peers && self.shared().integrity.is_enabled() && !self.needs_resync(span) {
             let Repaired { data, unreadable, conflicts, .. } = Box::pin(self.repair_pages(span, 0)).await?;
-            return if unreadable.is_empty() { Ok((data, conflicts)) } else { Err(IoError::Medium) };
+            return if unreadable.is_empty() && conflicts.is_empty() {
+                Ok(data)
+            } else {
+                Err(IoError::Medium)
+            };
         }
         let mut payload = Payload::None;
         self.read(span, &mut payload).await?;
-        Ok((self.share(&mut payload), Vec::new()))
+        Ok(self.share(&mut payload))
     }
 
     /// Reads a locked span, and repairs the replicas that differ from the result or cannot read it.
@@ -190,7 +193,7 @@ impl Job {
     }
 
     /// Makes a locked span equal on all replicas, and returns its content. Fails with [`IoError::Medium`] if
-    /// no in-sync replica can read one of its pages.
+    /// no in-sync replica can read one of its pages, or if their vote is tied.
     async fn equalize(&self, span: Span, repair: Repair) -> Result<Lent, IoError> {
         if repair.preferred == 0 && self.shared().integrity.is_enabled() {
             return Box::pin(self.equalize_by_checksums(span, repair)).await;
@@ -218,6 +221,9 @@ impl Job {
         if repair.unreadable != 0 && repaired.counts.repaired > 0 {
             mark!("rot-read-repaired");
             self.shared().repaired_reads.fetch_add(1, Relaxed);
+        }
+        if !repaired.conflicts.is_empty() {
+            return Err(IoError::Medium);
         }
         let mut whole = self.buffer(span.len());
         whole.copy_from_slice(&bytes(&repaired.data)[pages.locate(span)]);

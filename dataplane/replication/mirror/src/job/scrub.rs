@@ -208,14 +208,20 @@ impl Job {
         }
     }
 
-    /// Has each replica trust its unverified pages in a part of the checked span, if they have won.
+    /// Has each replica trust its unverified pages in a part of the checked span, if they have won. A page
+    /// that no other copy confirms waits for its witnesses.
     async fn adopt(&self, part: Span, checks: &Checks) -> Result<(), CallError> {
         for (nth, (index, own)) in checks.replicas.iter().enumerate() {
             if !own.checks.iter().any(|check| matches!(check, PageCheck::Unverified(_))) {
                 continue;
             }
-            let pages = part.chunks(PAGE_BYTES).map(|page| checks.copies(page));
-            let checksums = pages.map(|copies| judge(&copies).adoption(copies[nth])).collect();
+            let adoption = |page| {
+                let copies = checks.copies(page);
+                let is_final = checks.confirmed(page) & 1 << index != 0
+                    || self.further_witnesses(page, checks).is_empty();
+                judge(&copies).adoption(copies[nth]).filter(|_| is_final)
+            };
+            let checksums = part.chunks(PAGE_BYTES).map(adoption).collect();
             let call = Call::Scrub(ScrubCall::Adopt { offset: part.start, checksums });
             self.call(1 << index, &call).await?.into_iter().try_for_each(|(_, answer)| answer.map(drop))?;
         }

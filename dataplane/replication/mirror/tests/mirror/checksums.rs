@@ -11,16 +11,16 @@ use basalt_replica_wire::{CallError, LOST_AFTER, ScrubRecord, Scrubbed};
 use crate::replica::Fault;
 use crate::rig::{BLOCKS, REGION, Rig, SECOND, filled, serving};
 
-const PAGE: u64 = 4096;
+pub(crate) const PAGE: u64 = 4096;
 
-fn enable(rig: &Rig) -> Scrubber {
+pub(crate) fn enable(rig: &Rig) -> Scrubber {
     (1..=3).for_each(|id| rig.replica(id).has_checksums = true);
     let mirror = rig.mirror.borrow();
     mirror.as_ref().inspect(|mirror| mirror.enable_checksums()).expect("a mirror runs").scrubber()
 }
 
 /// Changes a block of a replica where no checksum shows it.
-fn rot_unseen(rig: &Rig, id: usize, lba: u64, byte: u8) {
+pub(crate) fn rot_unseen(rig: &Rig, id: usize, lba: u64, byte: u8) {
     rig.replica(id).blocks.insert(lba, byte);
     rig.replica(id).unverified.insert(lba);
 }

@@ -2,6 +2,7 @@
 
 mod absence;
 mod checksums;
+mod crashes;
 mod flushes;
 mod io;
 mod marks;

@@ -41,6 +41,8 @@ pub(crate) struct State {
     pub(crate) fault: Option<Fault>,
     pub(crate) unreadable: BTreeSet<u64>,
     pub(crate) unverified: BTreeSet<u64>,
+    /// Unverified blocks that have no stored checksum. The others fail theirs.
+    pub(crate) without_checksum: BTreeSet<u64>,
     /// Blocks whose repair was announced while they were unreadable.
     pub(crate) announced: Vec<u64>,
     /// Offsets of announced writes.
@@ -203,6 +205,12 @@ impl State {
                 let hash = |part: &[u64]| PageHash::of(&Vec::from_iter(part.iter().map(byte)));
                 digest.hashes = blocks.chunks(digest.part_pages()).map(hash).collect();
                 return Reply::Digest(digest);
+            }
+            ScrubCall::Mismatches(range) => {
+                let all = self.unverified.difference(&self.without_checksum).map(|lba| lba * block);
+                return Reply::Changes(
+                    all.filter(|at| range.contains(at)).map(|at| at..at + block).collect(),
+                );
             }
             ScrubCall::Adopt { offset, checksums } => {
                 let matching =

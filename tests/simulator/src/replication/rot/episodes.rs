@@ -59,6 +59,7 @@ pub(super) const EPISODES: &[Episode] = &[
     episode("rot that has the right checksum", &[3], collision),
     Episode { setup: Setup::Thin, ..episode("rot in a hot region before a crash", &[2, 3], hot_region) },
     episode("rot while the good holders of a snapshot are away", &[2, 3, 3], absent_holders),
+    episode("rot on the first replica to return from a crash of all", &[2, 2, 3], first_to_return),
 ];
 
 const fn episode(name: &'static str, replicas: &'static [u8], run: Run) -> Episode {
@@ -209,6 +210,30 @@ fn hot_region(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
     world.crash(&[Kill, PowerFailure], target);
     world.expect_rest()?;
     world.expect_readable(pages)
+}
+
+/// The replica is alone for a while, with rot that its crash has left unverified. A host asks for one page
+/// meanwhile, and the others are left to the repair.
+fn first_to_return(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
+    world.pass(WINDOW)?;
+    world.write_neighbours(&pages[..2])?;
+    if world.random.chance(1, 2) {
+        // The dirty marks go before the pool's region closes.
+        world.pass(world.nodes[world.subject().roles.target].config.mirror.idle * 2)?;
+    }
+    let (id, first) = (world.subject().id, world.any_member());
+    world.spoil(id, pages, &[Harm::Flipped, Harm::Misplaced], |node, _| node == first)?;
+    let fault = pick(&mut world.random, &[Kill, PowerFailure]);
+    for node in world.subject().roles.members() {
+        let millis = if node == first { 20 } else { world.random.within(10_000..15_000) };
+        world.strike(fault, node, Duration::from_millis(millis));
+    }
+    let asked = pick(&mut world.random, &[0, 3]);
+    world.expect_readable(&pages[asked..=asked])?;
+    world.expect_rest()?;
+    world.expect_readable(pages)?;
+    // Where the region had closed, no crash and no read shows the rot.
+    world.scrub()
 }
 
 fn interrupted_scrub(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
