@@ -138,7 +138,10 @@ fn a_volume_that_states_no_count_gains_a_replica_with_each_node() {
         world.create_node(node);
         world.schedule();
         let status = volume(&world);
-        assert_eq!((status.desired_replicas, status.in_sync.clone()), (Some(count), Some(format!("{count}/{count}"))));
+        assert_eq!(
+            (status.desired_replicas, status.in_sync.clone()),
+            (Some(count), Some(format!("{count}/{count}")))
+        );
     }
     let present = world.control.state.volumes().values().next().unwrap();
     assert_eq!(basalt_plan::fixed_replicas(&world.volumes["v"], present), None);
