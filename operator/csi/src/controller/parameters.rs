@@ -20,7 +20,7 @@ pub(super) const ATTACH_ANNOTATION: &str = "basalt.storage/attach";
 /// Annotation of a `Volume` whose class requires authentication.
 pub(super) const AUTHENTICATION_ANNOTATION: &str = "basalt.storage/authentication";
 /// Parameters that only a StorageClass has.
-const NAMES: [&str; 18] = [
+const NAMES: [&str; 19] = [
     ATTACH,
     AUTHENTICATION,
     TRANSPORT,

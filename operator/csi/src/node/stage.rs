@@ -149,7 +149,7 @@ async fn prepare(node: &Node, staging: &Staging) -> Result<Record> {
     let earlier = earlier.filter(|record| record.method == method).and_then(|record| record.login);
     let login = match logins::sealing_key(&volume) {
         Some(_) if let Some(own) = earlier.filter(|own| own.login.proof == proof) => {
-            Some(own.renewed(node, &volume).await?)
+            Some(own.renewed(node, &volume, true).await?)
         }
         Some(_) => Some(OwnLogin::new(node, &volume, proof).await?),
         None if staging.required == Proof::None => None,
