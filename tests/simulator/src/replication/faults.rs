@@ -283,13 +283,9 @@ impl World {
 
     /// Ends a node's process: by SIGKILL, or with its power.
     pub(super) fn end_node(&mut self, node: usize, power: bool) {
-        let adoptable = self.take_adoptable_rot(node);
         match power {
             true => self.fleet.power_fail(self.nodes[node].machine),
             false => self.fleet.kill(self.nodes[node].machine),
-        }
-        if let Some(rot) = adoptable {
-            self.undo_rot(&rot);
         }
         self.nodes[node].ended();
         self.links[node].report.take();

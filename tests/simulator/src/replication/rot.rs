@@ -24,7 +24,6 @@ use basalt_model::{BalanceRequest, FeatureLevel, Mutation, RunningTime, Selector
 use episodes::{EPISODES, Episode, Setup};
 use std::time::Duration;
 
-pub(super) use mixed::SilentRot;
 pub(super) use pages::Rotten;
 
 /// Planted bugs that need checksums.

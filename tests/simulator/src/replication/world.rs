@@ -9,7 +9,7 @@ use super::everything::Objects;
 use super::excuses::Damage;
 use super::faults::Faults;
 use super::hosts::{Hosts, REGION_BYTES};
-use super::rot::{Rotten, SilentRot};
+use super::rot::Rotten;
 use super::upgrade::Keys;
 use super::users::Users;
 use super::volume::{Meters, Roles, Volume};
@@ -75,7 +75,6 @@ pub(super) struct World {
     pub(super) has_checksums: bool,
     /// Pages that this episode has damaged; `None` outside the scenario `rot`.
     pub(super) rotten: Option<Vec<Rotten>>,
-    pub(super) silent_rot: Option<SilentRot>,
     pub(super) faults: Faults,
     pub(super) damage: Damage,
     pub(super) audits: Vec<Audit>,
@@ -145,7 +144,6 @@ impl World {
             keys: Keys::default(),
             has_checksums: false,
             rotten: None,
-            silent_rot: None,
             damage: Damage::default(),
             audits: Vec::new(),
             next_requests: None,

@@ -7,25 +7,12 @@ use crate::control::node_name;
 use crate::event;
 use crate::replication::world::World;
 use crate::run::Violation;
-use basalt_clock::{Random, mark};
+use basalt_clock::Random;
 use basalt_model::{Mutation, VolumeId};
 use std::time::Duration;
 
 /// Time in which a scrub of a small volume ends, and its findings are reported.
 const SCRUB_TIME: Duration = Duration::from_secs(10);
-
-/// Random changes of a byte within which it takes a given value. Each has a chance of 1 in 255.
-const CHANGES_MAX: usize = 1 << 14;
-
-/// Flipped first bit of a snapshot's only replica, which the product must find by itself.
-pub(in crate::replication) struct SilentRot {
-    id: VolumeId,
-    node: usize,
-    /// Offset of the page on the disk.
-    at: u64,
-    /// Content of the damaged page.
-    bytes: Vec<u8>,
-}
 
 impl World {
     /// Damages pages on all replicas but one. Hosts must not notice.
@@ -71,7 +58,7 @@ impl World {
         id: VolumeId,
         node: usize,
     ) -> Result<(), Violation> {
-        // Rot of a block that an earlier crash has left unverified would be adopted.
+        // Data from before checksums were added has none that its rot could fail.
         self.expect(WAIT_MAX, "all data becomes verified", |world| {
             let found = world.integrity(node, id)?;
             (found.unverified != Some(0)).then(|| format!("{id} has {found:?} on node {node}"))
@@ -88,7 +75,6 @@ impl World {
         self.rotten.get_or_insert_default().push(Rotten { node, offset: 0, harm: Harm::Flipped });
         self.write_below_pool(node, at, &bytes)?;
         if self.random.chance(1, 2) {
-            self.silent_rot = Some(SilentRot { id, node, at, bytes });
             return Ok(());
         }
         let (agent, handle) = self.nodes[node].agent().zip(self.nodes[node].handle()).expect("the node runs");
@@ -98,31 +84,6 @@ impl World {
             let found = world.state.snapshots().get(&id)?.integrity.as_ref();
             found.is_none_or(|found| found.lost == 0).then(|| format!("{id} has {found:?}"))
         })
-    }
-
-    /// Takes the rot that a node would adopt if it crashed now: with one replica, a mismatch in an open
-    /// region counts as a recent write (docs/guide/checksums.md). Reported rot must stay bad.
-    pub(in crate::replication) fn take_adoptable_rot(&mut self, node: usize) -> Option<SilentRot> {
-        let rot = self.silent_rot.as_ref().filter(|rot| rot.node == node)?;
-        let pool = self.pool(node)?;
-        let is_adoptable = pool.is_in_open_region(rot.id, 0)
-            && pool.locate_data(rot.id, 0)?.1 == rot.at
-            && self.stored(node, rot.id, 0)? == rot.bytes
-            && self.integrity(node, rot.id).is_none_or(|found| found.bad == 0);
-        self.silent_rot.take_if(|_| is_adoptable)
-    }
-
-    /// Undoes rot on a node that is off, so that all reads can still be judged.
-    pub(in crate::replication) fn undo_rot(&self, rot: &SilentRot) {
-        mark!("excuse-rot-in-open-region");
-        event!("the rot of {} is undone", rot.id);
-        let (world, machine, disk) = (&self.fleet.world, self.machine(rot.node), &self.disks[rot.node]);
-        // Without a process, a simulated disk takes only random changes.
-        let is_undone = (0..CHANGES_MAX).any(|_| {
-            world.corrupt_disk(machine, disk.as_ref(), rot.at, 1);
-            world.read_disk(machine, disk.as_ref(), rot.at, 1) == [rot.bytes[0] ^ 1]
-        });
-        assert!(is_undone, "random changes reach every value of a byte");
     }
 
     /// Waits for the hosts first, whose trims could unmap the pages.
