@@ -101,11 +101,12 @@ impl Exposed {
     pub(super) fn of(state: &State) -> Self {
         let (mut bits, sizes) = (vec![Vec::new(); DISKS_MAX], state.space.allocator().extents());
         for volume in state.volumes.values() {
-            let Some(data) = volume.data().filter(|data| data.record.replica.pages.is_some()) else {
+            let Some(data) = volume.data().filter(|data| data.record.replica.membership.is_some()) else {
                 continue;
             };
             match &data.record_pages {
                 Some(pages) => data.coverage.note_record(data.has_peers_in(&pages.stored.borrow())),
+                // The record is damaged, or a repair has removed it. It may have named peers.
                 None => data.coverage.is_covered.set(false),
             }
             if data.coverage.is_covered.get() || !data.record.checksums || matches!(volume, Volume::Trash(..))

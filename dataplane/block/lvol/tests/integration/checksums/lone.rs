@@ -8,12 +8,13 @@ use basalt_bdev::{BlockSize, IoError, Lba};
 use basalt_clock::SeededRandom;
 use basalt_device_mem::{Crashes, Fault, FaultyDevice, OperationKind, RecordingDevice};
 use basalt_lvol::id::{Epoch, Generation, PurgeOrder};
+use basalt_lvol::{Remedy, inspect, repair};
 use basalt_replica_wire::PageCheck::{Bad, Unverified, Verified};
 use futures::future::join_all;
 
 use super::{PAGE, Rig, STEP, blank, checked, disk_with, page, sum};
 use crate::support::late::LateDevice;
-use crate::support::{MIB, flip, ram, run, snapshot, thin, volume, volume_id};
+use crate::support::{MIB, flip, named_all, ram, run, snapshot, thin, volume, volume_id};
 
 impl Rig {
     /// Flips a bit of a page. Right after an import, that comes before the recovery of its region.
@@ -183,6 +184,29 @@ fn a_damaged_log_raises_no_alarm_and_is_replaced() {
         let rig = rig.crashed().await;
         assert_eq!(rig.check(1, 0).await, Verified(sum(8)));
         rig.assert_rot_is_found(1, 100).await;
+    });
+}
+
+#[test]
+fn a_repair_that_removes_the_member_record_turns_no_write_into_rot() {
+    run(61, |handle| async move {
+        let rig = Rig::on(&handle, vec![ram(24 * MIB)], checked(thin(1, 4 * MIB))).await;
+        rig.set_members(&[1, 2]).await;
+        for index in [0, 256, 512, 768] {
+            rig.write(1, index, 9).await;
+            rig.bytes(1).flush().await.unwrap();
+        }
+        let disks = rig.disks.clone();
+        drop(rig);
+        // Damage both copies of the journal's second group.
+        let journal = MIB + inspect(&handle, named_all(&disks)).await.unwrap().checkpoint % 2 * (512 << 10);
+        for copy in [2, 3] {
+            flip(&handle, &*disks[0], journal + copy * 512 + 70).await;
+        }
+        let found = inspect(&handle, named_all(&disks)).await.unwrap();
+        assert!(found.findings.iter().any(|finding| finding.remedy == Remedy::AcceptLoss));
+        repair(&handle, named_all(&disks)).await.unwrap();
+        assert_eq!(Rig::import(&handle, disks).await.check(1, 0).await, Unverified(sum(9)));
     });
 }
 
