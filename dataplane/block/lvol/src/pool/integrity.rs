@@ -125,13 +125,6 @@ impl Pool {
         let (disk, start) = self.inner.locate_region(unit / REGION_UNITS)?;
         Some((disk, start + unit % REGION_UNITS / PAGE_UNITS * PAGE_BYTES as u64 + sector_offset(unit)))
     }
-
-    /// Returns true if a volume's byte is mapped, and lies in an open region.
-    #[must_use]
-    pub fn is_in_open_region(&self, id: VolumeId, offset: u64) -> bool {
-        let unit = self.inner.chunks_at(id, offset).and_then(|chunks| self.inner.unit_at(&chunks, offset));
-        unit.is_some_and(|unit| self.inner.regions.is_open(unit / REGION_UNITS))
-    }
 }
 
 impl State {

@@ -37,7 +37,7 @@ pub(super) fn absent_holders(world: &mut World, pages: &mut [Page]) -> Result<()
         world.expect(WAIT_MAX, "a snapshot follows its volume", |world| {
             (!world.holders(snapshot).contains(&holder)).then(|| format!("node {holder} has no copy"))
         })?;
-        // A kill would leave the pages of an open region unverified.
+        // Below level 21, a kill would leave the pages of an open region unverified.
         world.pass(WINDOW)?;
         world.spoil(snapshot, &frozen[round + 1..], &[Harm::Flipped], |node, _| node == holder)?;
         world.end_node(holder, false);

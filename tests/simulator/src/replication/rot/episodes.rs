@@ -13,7 +13,7 @@ use crate::replication::world::{World, pick};
 use crate::run::Violation;
 use basalt_clock::Random;
 use basalt_lvol::VolumeStatus;
-use basalt_model::{Mutation, RunningTime, Selector, VolumeChange, VolumeId, VolumeSpec};
+use basalt_model::{FeatureLevel, Mutation, RunningTime, Selector, VolumeChange, VolumeId, VolumeSpec};
 use basalt_replica_wire::ScrubRecord;
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ pub(super) const EPISODES: &[Episode] = &[
     episode("rot of all copies", &[1, 2, 3], all_copies),
     Episode { setup: Setup::NoChecksums, ..episode("checksums for an existing volume", &[1, 2, 3], enable) },
     episode("rot before a rebuild", &[2], rebuild),
-    episode("rot in a closed region before a crash", &[1], closed_region),
+    episode("rot of the only replica before a crash", &[1], only_replica),
     Episode { setup: Setup::SlowScrub, ..episode("crash in a scrub", &[2, 3], interrupted_scrub) },
     episode("crashes under load", &[1, 2, 3], crashes),
     Episode { setup: Setup::LeastMemory, ..episode("checksums that leave memory", &[1, 2], eviction) },
@@ -181,12 +181,16 @@ fn rebuild(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
     snapshot.map_or(Ok(()), |id| world.expect_on_disks(id, pages))
 }
 
-/// A region closes when it is idle, or at a clean stop. Its rot must then never be adopted.
-fn closed_region(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
+/// A region closes when it is idle, or at a clean stop. Its rot must then never be adopted. With the checksum
+/// log, that holds even if a write opens the region again.
+fn only_replica(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
     world.spoil(world.subject().id, pages, Harm::ALL, |_, _| true)?;
     let fault = pick(&mut world.random, &[Kill, PowerFailure, Termination]);
     if fault != Termination {
         world.pass(WINDOW)?;
+    }
+    if world.state.level() >= FeatureLevel::RELEASE_0_4 {
+        world.write_neighbours(&pages[..1])?;
     }
     world.crash(&[fault], world.subject().roles.target);
     world.expect_rest()?;

@@ -58,10 +58,8 @@ fn an_idle_region_closes_within_30_seconds() {
         for index in 0..2 {
             rig.write(1, index, 9).await;
             assert_eq!(rig.pool.checksum_stats().open_regions, 1);
-            assert!(rig.pool.is_in_open_region(volume_id(1), 0));
             handle.sleep(Duration::from_secs(30)).await;
             assert_eq!(rig.pool.checksum_stats().open_regions, 0);
-            assert!(!rig.pool.is_in_open_region(volume_id(1), 0));
             let crashed = rig.crashed().await;
             assert_eq!(crashed.census(1).await, (0, 0));
             crashed.assert_rot_is_found(1, index).await;
