@@ -38,6 +38,7 @@ const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
     ("nightly_a_dead_disk_is_replaced_by_naming_the_new_one", balance::replaced_disk),
     ("nightly_a_replica_behind_a_lost_cache_is_rebuilt", cache::lost),
     ("rot_is_read_around_and_scrubbed_away", rot::repaired),
+    ("rot_of_a_snapshot_is_not_restored", rot::before_a_restore),
     ("nightly_rot_of_four_kinds_under_linux_and_fio", rot::under_linux),
     ("nightly_rot_in_a_snapshot_from_before_checksums", rot::in_snapshot),
     ("nightly_rot_on_the_last_copy", rot::on_last_copy),

@@ -42,6 +42,26 @@ pub(crate) fn repaired(fabric: &Fabric) -> Result<()> {
     volume.delete()
 }
 
+/// Damages another block on each holder of a snapshot, and restores it as a thick volume with one replica.
+/// No mirror can repair that copy afterwards.
+pub(crate) fn before_a_restore(fabric: &Fabric) -> Result<()> {
+    let [origin, copy] = ["rot-origin", "rot-copy"].map(|name| Volume { fabric, name });
+    let tag = Tag(b"restored");
+    Host::connect(&origin.apply(json!({"replicas": 3}))?)?.fill(tag)?;
+    fabric.apply("Snapshot", origin.name, &json!({"volume": origin.name}))?;
+    fabric
+        .cluster
+        .wait("snapshots", origin.name, DEADLINE, "ready", |it| it["status"]["phase"] == "Ready")?;
+    for (node, block) in Node::ALL.into_iter().zip(10..) {
+        Stored::find(fabric, node, tag)?.damage(block, Damage::Flipped)?;
+    }
+    let nqn = copy.apply(json!({"replicas": 1, "thin": false, "source": {"snapshot": origin.name}}))?;
+    Host::connect(&nqn)?.check(tag, 0..BLOCKS)?;
+    copy.delete()?;
+    fabric.delete("snapshots", origin.name)?;
+    origin.delete()
+}
+
 /// Runs guest/rot.sh. Every replica gets every kind of damage, and one block keeps a single good copy.
 pub(crate) fn under_linux(fabric: &Fabric) -> Result<()> {
     let (volume, old, new) = (Volume { fabric, name: "rot-linux" }, Tag(b"fioFirst"), Tag(b"fioLater"));
@@ -120,7 +140,7 @@ pub(crate) fn on_last_copy(fabric: &Fabric) -> Result<()> {
     };
     Host::connect(&nqn)?.fill(tag)?;
     let first = fabric.target(name)?;
-    // The blocks that a crash leaves unverified are protected again afterwards.
+    // A crash raises no alarm, and ends no protection.
     Fault::Kill.strike(fabric, first)?;
     Fault::Kill.heal(fabric, first)?;
     volume.is_sound()?;
@@ -149,7 +169,7 @@ pub(crate) fn after_a_crash(fabric: &Fabric) -> Result<()> {
     const ONE: u64 = 11;
     const ALL: u64 = 99;
     let (frozen, single, pair, near) =
-        (Tag(b"snapshot"), Tag(b"solitary"), Tag(b"twocopys"), Tag(b"neighbor"));
+        (Tag(b"snapped!"), Tag(b"solitary"), Tag(b"twocopys"), Tag(b"neighbor"));
     let [lone, both, neighbour] = ["rot-lone", "rot-both", "rot-near"].map(|name| Volume { fabric, name });
     let nqns = [lone.apply(json!({"replicas": 1}))?, both.apply(json!({"replicas": 2}))?];
     let neighbour_nqn = neighbour.apply(json!({"replicas": 3}))?;
@@ -281,9 +301,9 @@ struct Volume<'a> {
 }
 
 impl Volume<'_> {
-    /// Applies a thin Volume with these further fields, waits until it is healthy, and returns its NQN.
+    /// Applies a Volume with these fields, thin by default. Waits until it is healthy, and returns its NQN.
     fn apply(&self, mut spec: Value) -> Result<String> {
-        (spec["size"], spec["thin"]) = (json!(Writers::SIZE), json!(true));
+        (spec["size"], spec["thin"]) = (json!(Writers::SIZE), json!(spec["thin"] != false));
         (spec["allowedHosts"], spec["trashRetention"]) = (json!(["*"]), json!(0));
         self.fabric.apply("Volume", self.name, &spec)?;
         Ok(self.fabric.healthy(self.name)?["nqn"].as_str().context("no NQN")?.to_owned())
