@@ -1,7 +1,7 @@
 //! Hot regions: those that stay open between writes (docs/internals/checksums.md, "Hot regions").
 //!
-//! A crash leaves all data of an open region unverified. So an idle region stays open only if all of that
-//! data belongs to in-sync replicas with peers, which their mirrors compare before they serve it.
+//! Without the checksum log, a crash leaves all data of an open region unverified. So an idle region stays
+//! open only if all of that data belongs to in-sync replicas with peers, which their mirrors compare.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
