@@ -323,7 +323,7 @@ impl Search<'_> {
             match self.next(None, &chosen) {
                 Ok(placement) => chosen.push(placement),
                 Err(_) if self.source.is_some() => break,
-                Err(no_fit) if self.is_default && no_fit.has_absent_pools() => break,
+                Err(_) if self.is_default && self.state.has_absent_node(asked, &chosen) => break,
                 Err(no_fit) => {
                     return Err(
                         ReplicaRefusal::TooFewNodes { wanted: self.spec.replicas, found, no_fit }.into()

@@ -187,11 +187,6 @@ impl fmt::Display for NoFit {
 }
 
 impl NoFit {
-    /// Returns true if some selected pool is out of service or closed, whatever its room.
-    pub(crate) const fn has_absent_pools(&self) -> bool {
-        self.unschedulable > 0 || self.not_live > 0 || self.not_online > 0 || self.other_disks > 0
-    }
-
     /// Returns true if the volume may fit once a pool comes into service: no pool in service is too small.
     #[must_use]
     pub const fn is_waiting(&self) -> bool {

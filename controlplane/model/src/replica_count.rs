@@ -7,7 +7,7 @@
 use crate::command::FeatureLevel;
 use crate::ids::PoolName;
 use crate::node::{Node, PoolSpec};
-use crate::placement::Selector;
+use crate::placement::{Placement, Selector};
 use crate::replication::Stage;
 use crate::state::State;
 use crate::volume::{Lifecycle, Volume, VolumeSpec};
@@ -54,6 +54,20 @@ impl State {
             |node: &&Node| node.lasting_pools().any(|(pool, spec)| selector.chooses(&node.name, pool, spec));
         let counts = (1..=VolumeSpec::REPLICAS_DEFAULT).zip(self.nodes.values().filter(fits));
         counts.last().map_or(1, |(count, _)| count)
+    }
+
+    /// Returns true if a storage node without one of the `chosen` replicas is away, and may take one later.
+    pub(crate) fn has_absent_node(&self, selector: &Selector, chosen: &[Placement]) -> bool {
+        let selector = Selector { node: None, ..selector.clone() };
+        self.nodes.values().filter(|node| chosen.iter().all(|taken| taken.node != node.name)).any(|node| {
+            let is_away = !node.liveness.is_live() || self.cordons.contains_key(&node.name);
+            let serves = |pool: &PoolName| {
+                node.has_online(pool)
+                    && node.pool(pool).is_some_and(|seen| seen.other_disks().or(seen.unfit()).is_none())
+            };
+            node.lasting_pools()
+                .any(|(pool, spec)| selector.chooses(&node.name, pool, spec) && (is_away || !serves(pool)))
+        })
     }
 
     /// Fills in an unstated count: that of the `existing` volume which the request names, or the default.

@@ -95,6 +95,9 @@ fn a_node_that_is_away_stops_no_creation_but_a_lack_of_room_does() {
     played.pass(20);
     assert_eq!(count(&played), online(3));
 
+    // An unschedulable node will take no replica, so it is no reason to begin with fewer.
+    played.apply(Body::PutNode { name: node(9), uid: None, spec: node_spec(true) }).unwrap();
+    played.down.insert(9);
     let large = VolumeSpec { size: Bytes(600 << 20), ..unstated() };
     played.create(1, VolumeSpec { replicas: 1, ..large.clone() }).unwrap();
     let refusal = played.create(2, large).unwrap_err().to_string();
