@@ -10,7 +10,7 @@ use crate::node::{Node, PoolSpec};
 use crate::placement::{Placement, Selector};
 use crate::replication::Stage;
 use crate::state::State;
-use crate::volume::{Lifecycle, Volume, VolumeSpec};
+use crate::volume::{Volume, VolumeSpec};
 
 impl VolumeSpec {
     /// Value of `replicas` in a request that leaves the count to the control plane. No volume has it.
@@ -25,11 +25,10 @@ impl VolumeSpec {
 }
 
 impl Volume {
-    /// Returns true if further storage nodes would raise its count.
+    /// Returns true if further storage nodes would raise its count. A released volume is repaired like any
+    /// other, and its only replica holds a drain, so it gains replicas too.
     pub(crate) fn awaits_nodes(&self) -> bool {
-        self.spec.replicas_rise
-            && self.spec.replicas < VolumeSpec::REPLICAS_DEFAULT
-            && self.lifecycle == Lifecycle::Active
+        self.spec.replicas_rise && self.spec.replicas < VolumeSpec::REPLICAS_DEFAULT && !self.is_going()
     }
 }
 

@@ -54,6 +54,17 @@ fn the_count_rises_as_nodes_come_and_never_falls() {
 }
 
 #[test]
+fn the_count_of_a_released_volume_rises_too() {
+    let mut played = serving(FeatureLevel::SUPPORTED, 1);
+    played.ask(Mutation::ReleaseVolume { name: name(0), uid: None }).unwrap();
+    played.blocks = &[512; 2];
+    played.add_node(1, "");
+    played.pass(1);
+    let volume = played.state.volumes().values().next().unwrap();
+    assert_eq!((volume.spec.replicas, volume.placements().count()), (2, 2));
+}
+
+#[test]
 fn stating_the_present_count_fixes_it_and_other_changes_do_not() {
     let mut played = serving(FeatureLevel::SUPPORTED, 2);
     let present = played.volume().spec.clone();
