@@ -61,6 +61,9 @@ pub struct NoFit {
     pub occupied: u32,
     /// Pools that are drained, or on nodes that take no new volumes.
     pub unschedulable: u32,
+    /// Pools on cordoned nodes.
+    #[serde(skip)]
+    pub cordoned: u32,
     /// Pools on nodes that are not connected.
     pub not_live: u32,
     /// Pools that are not in service.
@@ -148,6 +151,7 @@ impl fmt::Display for NoFit {
             (self.not_selected, "not selected"),
             (self.occupied, "on nodes that hold a copy of it"),
             (self.unschedulable, "on unschedulable nodes"),
+            (self.cordoned, "on cordoned nodes"),
             (self.not_live, "on nodes that are not connected"),
             (self.not_online, "not online"),
             (self.other_disks, "running without some of their disks, or differing from their specification"),
@@ -192,7 +196,7 @@ impl NoFit {
     pub const fn is_waiting(&self) -> bool {
         self.too_small == 0
             && self.near_full == 0
-            && (self.pools == 0 || self.not_live > 0 || self.not_online > 0 || self.other_disks > 0)
+            && (self.pools == 0 || self.cordoned + self.not_live + self.not_online + self.other_disks > 0)
     }
 }
 
@@ -338,7 +342,7 @@ impl Request<'_> {
                         refused.write_back += 1
                     }
                     _ if node.spec.unschedulable || node.is_drained(pool) => refused.unschedulable += 1,
-                    _ if state.cordons.contains_key(&node.name) => refused.unschedulable += 1,
+                    _ if state.cordons.contains_key(&node.name) => refused.cordoned += 1,
                     _ if !node.liveness.is_live() => refused.not_live += 1,
                     None => refused.not_online += 1,
                     Some(seen) if seen.other_disks().or(seen.unfit()).is_some() => refused.other_disks += 1,

@@ -113,6 +113,14 @@ fn of_nodes_that_are_all_cordoned_at_once_one_is_released() {
 }
 
 #[test]
+fn a_volume_that_needs_a_cordoned_node_waits_for_it() {
+    let mut cluster = Cluster::new(1, 1, &[]);
+    cluster.cordon(0, DrainPolicy::Standard);
+    let refusal = cluster.played.create(0, replicated(1)).unwrap_err();
+    assert_eq!(refusal.kind(), basalt_model::RefusalKind::NoPool, "{refusal}");
+}
+
+#[test]
 fn two_of_three_replicas_are_never_released_at_once() {
     let mut cluster = Cluster::new(3, 0, &[3]);
     (0..3).for_each(|n| cluster.request(n, DrainPolicy::Standard, false));
