@@ -152,7 +152,7 @@ def old(lab):
     nodes = lab.containers("a", "b", "c", disks=1)
     cluster = Cluster(lab, nodes, basalt_package_dir=packages(previous=True), basalt_smoke_test=False)
     cluster.play("install", basalt_version=PREVIOUS_VERSION)
-    cluster.fill("data")
+    cluster.fill("data", "--replicas=3")
     return cluster
 
 

@@ -25,9 +25,8 @@ use serde_json::json;
 use samples::Samples;
 use schedule::Fault;
 
-/// Flags of `up`. The trash is shortened as the schedules are, or it would grow for a day. The replicas are
-/// those of the production values, set early so that no rollout races with the claim.
-const UP_FLAGS: [&str; 4] =
+/// Flags of `up`. The trash is shortened as the schedules are, or it would grow for a day.
+const UP_FLAGS: [&str; 3] =
     ["--no-example", "--set=daemon.backupFolder=/run/shared", "--set=trashRetention=1m"];
 
 /// Runs the soak; `cargo xtask soak` prepares and starts this program.

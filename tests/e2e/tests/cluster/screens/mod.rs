@@ -71,7 +71,7 @@ pub(crate) fn the_pages_actions_take_effect(cluster: &Cluster) {
     shows("trash", id, true);
     act("restore", id, "name=back");
     let back = online(cluster, "back");
-    assert_eq!((&back["status"]["nqn"], &back["spec"]["replicas"]), (&status["nqn"], &json!(2)));
+    assert_eq!((&back["status"]["nqn"], &back["status"]["desiredReplicas"]), (&status["nqn"], &json!(2)));
     delete(cluster, "back");
     act("purge", id, "confirm=back");
     eventually("the data is purged", ONLINE_DEADLINE, || {
