@@ -115,9 +115,13 @@ pub(super) async fn choose(
     let keeps_rdma = has_rdma && !spec.encrypted && required < Proof::Tls;
     let (mut reasons, mut without_tls) = (Vec::new(), None);
     for method in allowed {
-        let cannot_fail_over =
-            (*method == Method::NvmeTcp && is_single_path && volume.desired_replicas() > Some(1))
-                .then(|| "replicas need native NVMe multipath: boot with nvme_core.multipath=Y".to_owned());
+        let cannot_fail_over = (*method == Method::NvmeTcp
+            && is_single_path
+            && volume.desired_replicas() > Some(1))
+        .then(|| {
+            "replicas need native NVMe multipath: boot with nvme_core.multipath=Y, or use one replica"
+                .to_owned()
+        });
         let reason = match method.why_unusable(node).await.or(cannot_fail_over) {
             Some(reason) => reason,
             None => match method.strongest_proof(node, volume).await {
