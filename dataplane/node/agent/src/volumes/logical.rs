@@ -338,7 +338,7 @@ pub(crate) fn export_of(
         volume: wanted.id,
         identity: identity_of(wanted),
         iscsi: wanted.policy.iscsi,
-        write_through: !wanted.policy.unsafe_write_cache,
+        write_through: !wanted.policy.unsafe_write_cache && !planted!("attachment-writes-cached"),
         allowed_hosts: wanted.allowed_hosts.clone(),
         attached: wanted.attached.clone(),
         device,
