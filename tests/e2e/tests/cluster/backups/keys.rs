@@ -38,7 +38,7 @@ pub(crate) fn change(cluster: &Cluster) {
         site.finish(&format!("create original --name={name}"))["status"]["sentBytes"].as_u64().unwrap() >> 20
     };
     patch("bbt store", json!({"spec": {"keySecret": null}}));
-    site.create_original(json!({"size": "16Mi"}));
+    site.create_original(json!({"size": "16Mi", "replicas": 2}));
     site.write(OLD, 2);
     assert_eq!(sent_mib("clear"), 2);
     let data = image(16, &[(OLD, 2)]);
@@ -59,6 +59,8 @@ pub(crate) fn change(cluster: &Cluster) {
     assert!(store.export(first.as_str().unwrap()) == data);
     site.finish("promote spare");
     site.check("spare", NEW, 1);
+    // The count comes from the encrypted manifest of the last backup.
+    site.status("volumes", "spare", |status| status["inSync"] == "2/2");
 
     let before = files(&store.path("store/histories"));
     site.plugin("backup delete first").unwrap();
