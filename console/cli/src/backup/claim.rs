@@ -166,7 +166,7 @@ impl Claim<'_> {
         let (Self { flags, class, .. }, parameters) = (self, &self.class["parameters"]);
         ensure!(
             parameters["encrypted"] != "true" || volume["spec"]["encrypted"] == true,
-            "class {} promises encryption, and the backup is not encrypted: give another --class",
+            "class {} promises encryption, and the backup's volume was not encrypted: give another --class",
             name_of(class)
         );
         let mode = flags.volume_mode.as_deref().or(about.volume_mode.as_deref()).unwrap_or("Filesystem");
