@@ -1,8 +1,8 @@
 //! Authenticated encryption of items and metadata, by AES-256-GCM.
 //!
-//! Each message has a key of its own, which is derived from the store key and the message's place. So a message
-//! opens nowhere else, and equal chunks look different. No nonce depends on a random source or on a counter,
-//! which a store that is put back to an earlier state would repeat.
+//! Each message has a key of its own, which is derived from the store key and the message's place. So a
+//! message opens nowhere else, and equal chunks look different. No nonce depends on a random source or on a
+//! counter, which a store that is put back to an earlier state would repeat.
 
 use std::borrow::Cow;
 

@@ -28,12 +28,12 @@ type Fetched = (Vec<Change>, Vec<u8>, u64);
 ///
 /// The sink began as zeroes, or as the backup `base` with zeroes after its end. Earlier tries of the same
 /// restore may have written to it. If the base is deleted, damaged or locked, or the sink is mixed, the sink
-/// is read and compared. The base's holes and the sink's damage are always fetched. The holes of the backup are
-/// poisoned at the end.
+/// is read and compared. The base's holes and the sink's damage are always fetched. The holes of the backup
+/// are poisoned at the end.
 ///
 /// # Errors
-/// `NotFound`, also if the backup is deleted meanwhile, `Damaged`, `KeyNeeded`, or the failure of the store or
-/// the sink.
+/// `NotFound`, also if the backup is deleted meanwhile, `Damaged`, `KeyNeeded`, or the failure of the store
+/// or the sink.
 pub async fn restore(
     store: &dyn Store,
     sink: &dyn Sink,

@@ -25,7 +25,7 @@ impl History<'_> {
         Ok(self.time(later.first()).await?.map_or(time, |later| time.min(later.saturating_sub(1))))
     }
 
-    /// Moves a run of `head` to its backups. A backup without a known time may be the newest, so it goes last.
+    /// Moves a run of `head` to its backups. A backup without a known time may be the newest, and is last.
     pub(crate) async fn publish(self, head: &mut Head, entry: Entry, taken_at_ms: Option<u64>) -> Result<()> {
         let follows =
             async |other: Entry| Ok(taken_at_ms.is_none() || taken_at_ms >= self.time(Some(&other)).await?);

@@ -32,7 +32,7 @@ use crate::{Event, EventKind, InvalidSpec, volume_spec};
 
 /// Pause between a standby's listings of its history.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
-/// Time for which a store may fail, or not list. A promotion then asks for consent, or goes on if it has that.
+/// Time for which a store may fail, or not list. A promotion then asks for consent, or goes on with it.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The same for a fetch that neither fails nor advances.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);

@@ -58,7 +58,7 @@ impl BackupKeys {
         Keyring::opening(self.all.iter().cloned())
     }
 
-    /// Returns the keyring of a task. It encrypts only at a `level` at which every daemon can read the result.
+    /// Returns the keyring of a task. It encrypts only at a `level` at which all daemons read the result.
     ///
     /// # Errors
     /// A backup or a probe lacks the current key, or that has changed since it wrapped the backup's data key.

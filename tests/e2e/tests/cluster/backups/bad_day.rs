@@ -108,8 +108,8 @@ pub(crate) fn a_web_identity_sends_a_token(cluster: &Cluster) {
     assert!(has_token, "{request}");
 }
 
-/// Writes a backup as another cluster would. The first has 1 MiB of data in clear, and each later one has 3 MiB
-/// under the key.
+/// Writes a backup as another cluster would. The first has 1 MiB of data in clear, and each later one has
+/// 3 MiB under the key.
 fn write_backup(folder: &Path, history: u128, second: u8, claim: &str) -> BackupId {
     let id = BackupId { history: VolumeId::from_random(history), backup: uuid::Uuid::new_v4() };
     let (source, (seed, mib)) = (MemoryImage::new(16 << 20), if second == 1 { (OLD, 1) } else { (NEW, 3) });
