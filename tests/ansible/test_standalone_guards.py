@@ -118,3 +118,18 @@ def test_a_pulled_disk_is_a_warning_and_another_name_of_a_disk_an_error(tmp_path
     assert "has no disk" in standalone_remove_disk.check_spelling(str(tmp_path / "pulled"), node)[0]
     with pytest.raises(BasaltError, match="has no disk"):
         standalone_remove_disk.check_spelling(str(tmp_path / "link"), node)
+
+
+def test_a_host_is_disconnected_from_a_cluster_that_is_not_upgraded_yet(monkeypatch, tmp_path):
+    sent = []
+
+    def ask(*words):
+        sent.append(words)
+        return {"volumes": [{"name": "data", "phase": "Online", "allowedHosts": ["nqn.a", "nqn.b"]}]}
+
+    monkeypatch.setattr(connect_access, "CLI_CONFIG", tmp_path)
+    monkeypatch.setattr(connect_access, "ask", ask)
+    monkeypatch.setattr(connect_access, "describe", dict)
+    params = {"nqn": "nqn.a", "allow": False, "volumes": [{"name": "data", "state": "disconnected"}]}
+    assert connect_access.converge(params, False)["diff"]["after"] == {"data": ["nqn.b"]}
+    assert sent[-1] == ("change", "volume", "data", "--deny-host=nqn.a")

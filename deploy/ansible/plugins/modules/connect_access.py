@@ -69,12 +69,14 @@ def converge(params: Json, check_mode: bool) -> Json:
             check(entry, known.get(entry["name"]), nqn)
     before, after = {}, {}
     for volume in (known[entry["name"]] for entry in entries if entry["name"] in known):
-        if words := flags(volume, params):
-            mode = ["--dry-run"] if check_mode else []
-            answer = ask("volume", "hosts", volume["name"], *words, *mode, text=params["key"])
+        name, hosts, mode = volume["name"], hosts_of(volume), ["--dry-run"] if check_mode else []
+        if not allow and nqn in hosts:
+            ask("change", "volume", name, f"--deny-host={nqn}", *mode)
+            before[name], after[name] = hosts, [host for host in hosts if host != nqn]
+        elif allow and (words := flags(volume, params)):
+            answer = ask("volume", "hosts", name, *words, *mode, text=params["key"])
             if answer["changed"]:
-                before[volume["name"]] = answer["before"]
-                after[volume["name"]] = [it["host"] for it in answer["hosts"]]
+                before[name], after[name] = answer["before"], [it["host"] for it in answer["hosts"]]
     named = [entry["name"] for entry in params["volumes"]]
     nodes = ask("nodes")["nodes"] if allow else []
     return {
@@ -90,10 +92,8 @@ def hosts_of(volume: Json) -> list[str]:
 
 
 def flags(volume: Json, params: Json) -> list[str]:
-    """Returns the flags of `volume hosts` that bring the host up to date; none if it stays as it is."""
+    """Returns the flags of `volume hosts` that admit the host; none if it stays as it is."""
     nqn = params["nqn"]
-    if not params["allow"]:
-        return [f"--deny={nqn}"] if nqn in hosts_of(volume) else []
     # A host that was admitted by name may have connected without a key, and would lose its mount.
     if {nqn, "*"} & set(volume["allowedHosts"]):
         return []
