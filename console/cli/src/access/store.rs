@@ -172,8 +172,14 @@ impl Object {
             secrets
                 .create(&json!({"metadata": metadata, "type": SECRET_TYPE, "stringData": files}), false)
                 .await?;
-            listed.retain(|other| *other != name);
-            listed.push(name);
+            if !listed.contains(&name) {
+                listed.push(name);
+            }
+        }
+        // The operator answers a replaced Secret with a new status, which would void a needless patch. The
+        // next attempt would then find no change, and not wait for the target.
+        if listed == self.list("hostSecrets") && plan.after.names == plan.before.names {
+            return Ok(());
         }
         let patch = json!({
             "metadata": {"resourceVersion": metadata["resourceVersion"]},

@@ -114,7 +114,7 @@ fn by_the_command_line(cluster: &Cluster) {
     assert_eq!(allowed["commands"].as_array().unwrap().len(), 2, "{allowed}");
     assert_eq!(hosts("--allow", HOST)["hosts"][0]["key"], allowed["key"], "a repetition shows the same key");
 
-    hosts("--allow", &format!("{HOST}@127.0.0.1"));
+    assert_eq!(hosts("--allow", &format!("{HOST}@127.0.0.1"))["changed"], true);
     assert!(gets_in(cluster, &[]));
     hosts("--deny", HOST);
     cluster.basalt(&["verify", "guarded", "--size=64KiB", "--check-only"]).unwrap();
