@@ -267,7 +267,8 @@ impl Draft<'_, VolumeStatus> {
                 (VolumePhase::Creating, false, "Creating", "its node is creating it".to_owned())
             }
             VolumeState::Online if nobody => {
-                let message = "it is served, and no host may connect until spec.allowedHosts names one";
+                let message =
+                    "it is served, and no host may connect until `kubectl basalt volume hosts` allows one";
                 (VolumePhase::Online, true, "Online", message.to_owned())
             }
             VolumeState::Online => {
@@ -311,8 +312,8 @@ impl Draft<'_, VolumeStatus> {
             };
             let message = match present.attachments.is_unused() {
                 true => format!(
-                    "host {host} was refused, because spec.allowedHosts does not name it: add it there if it is to use this volume; or, \
-                     if it is one of the hosts there, correct its {name} on Linux)"
+                    "host {host} was refused, because spec.allowedHosts does not name it: give it a key with \
+                     `kubectl basalt volume hosts`; or, if it is one of the hosts there, correct its {name} on Linux)"
                 ),
                 false => format!(
                     "host {host} was refused, because it is neither attached nor in spec.allowedHosts or spec.hostSecrets: it may be a node that was cut off"
@@ -324,8 +325,8 @@ impl Draft<'_, VolumeStatus> {
         if let Some(Problem { message, .. }) = clones {
             self.conditions.set(ACCESS, Status::False, SHARED_IDENTIFIER, message.clone());
         } else if hosts.any() {
-            let message =
-                "any host may connect, because spec.allowedHosts is [\"*\"]: list the NQNs of your hosts";
+            let message = "any host may connect, because spec.allowedHosts is [\"*\"]: remove that, and \
+                 give each host a key with `kubectl basalt volume hosts`";
             self.conditions.set(ACCESS, Status::False, "AnyHost", message);
         } else if !present.attachments.secrets.is_empty() {
             let message =
@@ -339,7 +340,7 @@ impl Draft<'_, VolumeStatus> {
                 "only attached nodes and the hosts in spec.allowedHosts may connect",
             );
         } else if hosts.0.is_empty() {
-            let message = "no host may connect until spec.allowedHosts names one";
+            let message = "no host may connect until `kubectl basalt volume hosts` allows one";
             self.conditions.set(ACCESS, Status::True, "Nobody", message);
         } else {
             self.conditions.set(

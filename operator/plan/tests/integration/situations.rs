@@ -398,6 +398,7 @@ fn a_host_that_was_refused_is_named_once_until_it_is_another_one() {
         let event = &world.events["v"][told];
         assert_eq!((event.kind, event.reason.as_str()), (EventKind::Warning, "HostNotAllowed"));
         assert!(event.note.contains(host) && event.note.contains("spec.allowedHosts"), "{}", event.note);
+        assert!(event.note.contains("give it a key"), "{}", event.note);
         assert!(!event.note.contains("  "), "{}", event.note);
         let again = world.events["v"][told + 1..].iter().any(|event| event.reason == "HostNotAllowed");
         assert!(!again, "{:?}", world.events["v"]);
