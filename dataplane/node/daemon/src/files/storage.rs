@@ -166,7 +166,11 @@ async fn import(handle: &Handle, disks: Vec<PoolDisk>) -> anyhow::Result<Pool> {
     let found = inspect(handle, disks.clone()).await.context("found no pool for --volume")?;
     let is_whole = found.disks.iter().all(|disk| disk.name.is_some());
     ensure!(is_whole, "the pool has {} disks: name all of them", found.disks.len());
-    Ok(Pool::import(handle, NO_CLUSTER, disks).await?)
+    let pool = Pool::import(handle, NO_CLUSTER, disks).await?;
+    if let Err(error) = pool.log_checksums().await {
+        tracing::warn!(%error, "the pool does not log its checksums");
+    }
+    Ok(pool)
 }
 
 async fn close(pool: Option<Pool>, lock: Option<MountLock>) -> anyhow::Result<()> {
@@ -221,5 +225,28 @@ fn new_volume(name: &str, size: u64) -> NewVolume {
         hidden: false,
         checksums: true,
         key: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use super::*;
+
+    #[test]
+    fn a_pool_of_an_earlier_release_gains_the_checksum_log() {
+        let folder = tempfile::tempdir().unwrap();
+        let paths = [folder.path().join("disk")];
+        std::fs::File::create(&paths[0]).unwrap().set_len(64 << 20).unwrap();
+        let is_logging = crate::pool::on_disks(&paths, false, |handle, disks| async move {
+            let old = Pool::create_without_checksum_log(&handle, new_pool(disks.clone())).await.unwrap();
+            old.export().await.unwrap();
+            let pool = import(&handle, disks).await.unwrap();
+            let is_logging = pool.logs_checksums();
+            pool.export().await.unwrap();
+            Ok::<_, Infallible>(is_logging)
+        });
+        assert!(is_logging.unwrap());
     }
 }
