@@ -203,7 +203,7 @@ mod tests {
             "pool": "p", "poolLabels": "tier=nvme, rack = a", "node": "n",
             "zone": "z", "trashRetention": "0", "csi.storage.k8s.io/pvc/name": "data",
             "replicas": "1", "spreadLabel": "rack", "rebuildBandwidth": "50Mi", "replaceAfter": "1h",
-            "followPod": "true", "authentication": "tls", "cache": "false",
+            "followPod": "true", "authentication": "tls", "cache": "false", "exposeToPods": "true",
             "checksums": "true", "scrubInterval": "never", "writeCache": "Unsafe",
             "iopsLimit": "3k", "readIopsLimit": "2000", "writeIopsLimit": "0", "limitBurst": "1m",
             "bandwidthLimit": "3Gi", "readBandwidthLimit": "2Gi", "writeBandwidthLimit": "1Gi",
