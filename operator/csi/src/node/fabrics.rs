@@ -59,6 +59,11 @@ pub(super) fn has_rdma() -> Result<bool> {
     Ok(!names_in(Path::new(RDMA_DEVICES))?.is_empty())
 }
 
+/// Returns true if the kernel's host would try RDMA on a machine that has a device for it.
+pub(super) fn tries_rdma() -> bool {
+    Path::new("/sys/module/nvme_rdma").exists() && !is_single_path()
+}
+
 /// Returns true if this kernel's devices cannot change their path.
 pub(super) fn is_single_path() -> bool {
     !has_multipath(Path::new("/sys/module/nvme_core/parameters"))
@@ -162,8 +167,7 @@ fn transport(
     node: &NodePaths,
     dial: impl Fn(Endpoint) -> Result<()>,
 ) -> Result<TransportKind> {
-    let has_rdma =
-        record.key_for(Proof::Tls).is_none() && Path::new("/sys/module/nvme_rdma").exists() && has_rdma()?;
+    let has_rdma = record.key_for(Proof::Tls).is_none() && tries_rdma() && has_rdma()?;
     let (deadline, mut is_up) = (Instant::now() + RDMA_RECONNECT_TIMEOUT, false);
     loop {
         let known: Vec<_> =

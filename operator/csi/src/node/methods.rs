@@ -65,6 +65,15 @@ impl Method {
         }
     }
 
+    /// Returns true if the method would use an RDMA device, and could prove a key there.
+    fn authenticates_by_rdma(self) -> bool {
+        match self {
+            Self::NvmeTcp => fabrics::tries_rdma() && fabrics::can_authenticate(),
+            Self::Ublk | Self::Fuse => true,
+            Self::Iscsi => false,
+        }
+    }
+
     /// Returns the reason why the method does not work on this node now, if there is one.
     pub(super) async fn why_unusable(self, node: &Node) -> Option<String> {
         let Some(method) = self.of_initiator() else {
@@ -126,9 +135,7 @@ pub(super) async fn choose(
             Some(reason) => reason,
             None => match method.strongest_proof(node, volume).await {
                 (strongest, remedy) if strongest < required => remedy.to_owned(),
-                (Proof::Tls, _)
-                    if keeps_rdma && (*method != Method::NvmeTcp || fabrics::can_authenticate()) =>
-                {
+                (Proof::Tls, _) if keeps_rdma && method.authenticates_by_rdma() => {
                     return Ok((*method, Proof::DhChap));
                 }
                 (strongest, _) if strongest < Proof::Tls && spec.encrypted => {
