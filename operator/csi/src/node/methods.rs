@@ -1,13 +1,20 @@
 //! The ways to attach a volume, and the probe for them.
 
+use std::time::Duration;
+
 use basalt_crds::Volume;
 use basalt_initiator::protocol::VERSION_WITH_KEYS;
 use basalt_model::{FeatureLevel, Proof};
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::{Node, Result, fabrics, iscsi, kernel_tls, system};
 use crate::context::Attach;
+
+/// Longest wait for the initiator's start. Then the node counts as one without an initiator.
+const INITIATOR_START_TIME_MAX: Duration = Duration::from_secs(30);
+const INITIATOR_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Kernel interface behind a volume's device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +131,9 @@ pub(super) async fn choose(
     let keeps_rdma = has_rdma && !spec.encrypted && required < Proof::Tls;
     let (mut reasons, mut without_tls) = (Vec::new(), None);
     for method in allowed {
+        if spec.encrypted && choice == Attach::Auto && *method == Method::Ublk {
+            await_initiator(node).await;
+        }
         let cannot_fail_over = (*method == Method::NvmeTcp
             && is_single_path
             && volume.desired_replicas() > Some(1))
@@ -158,4 +168,13 @@ pub(super) async fn choose(
     let may_pass =
         allowed.iter().any(|it| it.of_initiator().is_some()) && node.initiator.offer().await.is_err();
     Err(if may_pass { Status::unavailable(message) } else { Status::failed_precondition(message) })
+}
+
+/// Waits for an initiator that is still starting, as after a reboot. An encrypted volume would otherwise get
+/// the kernel's host, and send clear text until it is unstaged.
+async fn await_initiator(node: &Node) {
+    let deadline = Instant::now() + INITIATOR_START_TIME_MAX;
+    while node.initiator.offer().await.is_err() && Instant::now() < deadline {
+        sleep(INITIATOR_POLL_INTERVAL).await;
+    }
 }

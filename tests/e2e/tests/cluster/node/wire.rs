@@ -69,6 +69,8 @@ pub(crate) fn new_linux_encrypts(cluster: &Cluster) {
         claim.sh(&format!("{HAS_STABLE_WRITES}; {CHANGE_IN_FLIGHT}"));
         claim.delete();
         let secret = Claim::create(machine, "auto", "block", json!({"size": "64Mi", "encrypted": true}));
+        // After a reboot, the initiator may start later than the driver.
+        machine.sh("stop KILL initiator; { sleep 10; start_initiator; } &>/dev/null &");
         secret.mount();
         await_authentication(&secret, "Tls");
         machine.sh("compgen -G '/dev/ublkb*'");
