@@ -43,6 +43,9 @@ impl Share {
     pub(crate) fn of(metadata: &Value, status: &Value) -> Option<Self> {
         let state: Value =
             serde_json::from_str(metadata["annotations"]["basalt.storage/share"].as_str()?).ok()?;
+        // During a move, the former server's node may still be attached too.
+        let mut attachments = status["attachments"].as_array().into_iter().flatten();
+        let server = attachments.find(|attachment| attachment["node"] == state["node"]);
         Some(Self {
             volume: text(&metadata["name"]),
             phase: text(&state["phase"]),
@@ -54,7 +57,7 @@ impl Share {
             companion: text(&state["companion"]),
             cause: text(&state["cause"]),
             accepts_exposure: metadata["annotations"]["basalt.storage/expose-to-pods"] == "true",
-            traffic: match status["attachments"][0]["authentication"].as_str() {
+            traffic: match server.and_then(|attachment| attachment["authentication"].as_str()) {
                 Some("Tls") => "NFS in clear text, volume by TLS",
                 _ => "NFS and volume in clear text",
             },

@@ -384,6 +384,20 @@ fn a_share_is_down_once_a_move_would_have_ended() {
 }
 
 #[test]
+fn a_share_shows_the_traffic_of_its_present_server() {
+    let traffic = |node: &str| {
+        let state = json!({"phase": "Serving", "since": 0, "node": node, "clients": {}}).to_string();
+        let attachments =
+            json!([{"node": "a", "authentication": "Tls"}, {"node": "b", "authentication": "DhChap"}]);
+        let metadata = json!({"name": "db", "annotations": {"basalt.storage/share": state}});
+        let volume = json!({"metadata": metadata, "status": {"attachments": attachments}});
+        Object::of("Volume", &volume).share.unwrap().traffic
+    };
+    assert_eq!(traffic("a"), "NFS in clear text, volume by TLS");
+    assert_eq!(traffic("b"), "NFS and volume in clear text");
+}
+
+#[test]
 fn a_share_is_exposed_where_the_firewall_is_bypassed() {
     let reasons = |isolation: &str, accepts: &str| {
         let state = json!({"phase": "Serving", "since": 0, "clients": {"a": {}}}).to_string();
