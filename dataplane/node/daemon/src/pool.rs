@@ -71,7 +71,7 @@ pub(crate) enum Command {
     Wipe {
         /// The device or file, pci:ADDRESS or serial:NUMBER
         disk: PathBuf,
-        /// The same disk again: required if the disk holds data that is not a pool's
+        /// The same disk again: required unless the disk belongs to a pool
         #[arg(long, value_name = "DISK")]
         force: Option<PathBuf>,
         /// The UUID of the pool that the disk belongs to: required if it belongs to one
@@ -242,7 +242,10 @@ fn may_wipe(
         false => Err(format!("{name} holds {content}{remedy}")),
     };
     match content {
-        DiskContent::Blank => Ok(()),
+        DiskContent::Blank => force(
+            &"no labels",
+            &format!(", but may hold data; if that may be lost: basaltd pool wipe {name} --force {name}"),
+        ),
         DiskContent::Foreign(content) => force(content, &content.remedy(name)),
         DiskContent::Unusable(error) => {
             let remedy =

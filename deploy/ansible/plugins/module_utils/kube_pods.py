@@ -132,7 +132,7 @@ def wipe(kube: Kube, image: Json, node: str, disk: str, owner_id: str | None, ho
         return succeeded
 
     def in_use() -> str | None:
-        # Without a flag, the tool says whose disk it is, and zeroes only a disk without labels.
+        # Without a flag, the tool only says whose disk it is.
         return Stuck(said) if not is_wiped() and "is in use" in said else None
 
     kube.until(f"{disk} of {node} is closed", in_use, CLOSE_SECONDS)
@@ -141,5 +141,5 @@ def wipe(kube: Kube, image: Json, node: str, disk: str, owner_id: str | None, ho
     if is_own_cache or (owner and owner_id in owner.groups()):
         if not is_wiped(f"--destroy-pool={owner[1]}" if owner else f"--force={disk}"):
             raise KubeError(f"cannot wipe {disk} of {node}: {said.strip()}")
-    elif not said.rstrip().endswith(" is blank"):
+    elif " holds no labels" not in said:
         kube.warn(f"{disk} of {node} is not wiped: {said.strip()}")

@@ -174,7 +174,9 @@ fn a_disk_is_wiped_only_when_what_is_lost_was_named() {
     assert!(wipe(None, Some(pool.0)).unwrap() && is_zero());
     assert!(look().is_err());
     scribble();
-    assert!(wipe(None, None).unwrap() && is_zero(), "a disk without labels is zeroed too");
+    let words = wipe(None, Some(pool.0)).unwrap_err().to_string();
+    assert!(words.contains("no labels") && words.contains("--force") && !is_zero(), "{words}");
+    assert!(wipe(Some(&path), None).unwrap() && is_zero());
     // Somebody else's.
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[..4].copy_from_slice(b"XFSB");

@@ -5,9 +5,6 @@
 
 memberCount: 3
 
-volumeDefaults:
-  replicas: 3
-
 # The first two need the CRDs of the Prometheus operator.
 monitoring:
   serviceMonitor: true

@@ -51,8 +51,8 @@ trashRetention: null
 # Defaults for parameters that a StorageClass leaves out.
 volumeDefaults:
   thin: true
-  # Copies of each volume, on as many nodes: 1, 2 or 3.
-  replicas: 1
+  # Fixed number of replicas: 1, 2 or 3. Unset: three, or as many as there are storage nodes.
+  # replicas: 2
 
 # Repair of replicas, such as {replaceAfter: 10m, rebuildBandwidth: 100Mi, rebuildsPerNode: 4,
 # evacuateDisks: true}.

@@ -54,7 +54,7 @@ spec:
   paramRef: {name: basalt, parameterNotFoundAction: Allow}
   validationActions: [Deny]
 ---
-# Limit of the operator's patches of Nodes to the marks for autoscalers.
+# Limit of the operator's patches of Nodes to the marks for autoscalers and the tests of the firewall.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata: {name: basalt-node-marks}
@@ -71,12 +71,13 @@ spec:
     - name: open
       expression: >-
         [[], ['annotations', 'managedFields'],
-         ['basalt.storage/marks', 'cluster-autoscaler.kubernetes.io/scale-down-disabled', 'karpenter.sh/do-not-disrupt']]
+         ['basalt.storage/firewall-test', 'basalt.storage/marks',
+          'cluster-autoscaler.kubernetes.io/scale-down-disabled', 'karpenter.sh/do-not-disrupt']]
   validations:
     - expression: >-
         [0, 1, 2].all(i, variables.parts.all(a, variables.parts.all(b,
           a[i].all(key, key in variables.open[i] || (key in b[i] && a[i][key] == b[i][key])))))
-      message: the operator may change only a Node's marks for autoscalers
+      message: the operator may change only a Node's marks for autoscalers and the test of its firewall
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -66,7 +66,7 @@ automountServiceAccountToken: false
   - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [list, watch]}
   - {apiGroups: [basalt.storage], resources: [storageclusters], verbs: [get, list, watch, create, patch]}
   - {apiGroups: [basalt.storage], resources: [storageclusters/status], verbs: [update]}
-  # The patches are the marks for autoscalers; drain-policy.yaml allows no other.
+  # The patches are the marks for autoscalers and the tests of the firewall; drain-policy.yaml allows no other.
   - {apiGroups: [""], resources: [nodes], verbs: [list, watch, patch]}
   # The rule nodes.claimDisks creates StorageNodes, and spares the disks of PersistentVolumes.
   - {apiGroups: [basalt.storage], resources: [storagenodes], verbs: [create]}

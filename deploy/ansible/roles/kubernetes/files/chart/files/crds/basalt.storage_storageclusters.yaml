@@ -758,7 +758,7 @@ spec:
                 description: Defaults for parameters that a StorageClass leaves out.
                 properties:
                   replicas:
-                    description: "Number of replicas. Absent: 1."
+                    description: "Fixed number of replicas. Absent: three, or as many as there are storage nodes."
                     format: int32
                     maximum: 3.0
                     minimum: 1.0
@@ -788,8 +788,8 @@ spec:
                 type: string
               conditions:
                 description: |-
-                  `Ready`: all pods run as the spec says, and are ready. `StorageIsolated`: the firewall is in place;
-                  the message says who can still reach the listeners.
+                  `Ready`: all pods run as the spec says, and are ready. `StorageIsolated`: the firewall has refused
+                  a test pod on each node; the message says who can still reach the listeners.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

@@ -319,11 +319,12 @@ spec:
                 - Retain
                 type: string
               replicas:
-                default: 1
                 description: |-
-                  Number of replicas, each on a different node: 1, 2 or 3. Default: 1. Can be changed while hosts use
-                  the volume.
+                  Number of replicas, each on a different node: 1, 2 or 3. Absent: three, or as many as there are
+                  storage nodes, rising as nodes come. If the field is absent and the volume or its backup has a fixed
+                  count, the operator writes that count here. Can be changed while hosts use the volume.
                 format: int32
+                nullable: true
                 type: integer
                 x-kubernetes-validations:
                 - message: spec.replicas must be 1, 2 or 3
@@ -616,10 +617,7 @@ spec:
                     leave it out to create a new volume
                   rule: self.matches('^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$')
               writeCache:
-                description: |-
-                  Durability of writes. `WriteThrough` (default): a write is durable when it completes. `Unsafe`: it is
-                  durable only after a flush, and hosts are not told if a power failure of a storage node loses it.
-                  `Unsafe` needs feature level 21. Can be changed at any time.
+                description: Durability of a write that has completed.
                 enum:
                 - WriteThrough
                 - Unsafe
@@ -666,12 +664,14 @@ spec:
                     authentication:
                       default: None
                       description: |-
-                        Way in which the target recognises the node: `DhChap` or `Tls` by a secret, `Address` by its addresses
-                        alone, `None` by its name alone. `Pending`: it cannot connect until it has staged the volume.
+                        Way in which the target recognises the node: `Tls`, `DhChap` or `Chap` by a secret, `Address` by its
+                        addresses alone, `None` by its name alone. `Pending`: it cannot connect until it has staged the
+                        volume. Only `Tls` encrypts the node's traffic.
                       enum:
                       - None
                       - Pending
                       - Address
+                      - Chap
                       - DhChap
                       - Tls
                       type: string
@@ -776,6 +776,11 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              desiredReplicas:
+                description: "Number of replicas that the volume is to have: `spec.replicas`, or the default."
+                format: int32
+                nullable: true
+                type: integer
               endpoint:
                 description: Address and port of the first entry of `paths`.
                 nullable: true
@@ -790,6 +795,13 @@ spec:
                 description: Reason for the last change of the target; absent for the first target.
                 nullable: true
                 type: string
+              featureLevel:
+                description: >-
+                  Feature level of the cluster, from 21 on. Nodes choose the kind of their login
+                  by it.
+                format: int64
+                nullable: true
+                type: integer
               inSync:
                 description: >-
                   Number of replicas that are in sync and online, and the number requested, for
@@ -1097,6 +1109,13 @@ spec:
                       The present step or problem, in one word. The condition `Ready` repeats it
                       until the volume exists.
                     type: string
+                  replicas:
+                    description: >-
+                      Replica count that the backup has recorded. The volume gets it unless
+                      `spec.replicas` is set.
+                    format: int32
+                    nullable: true
+                    type: integer
                   size:
                     description: >-
                       Size of that data, as a quantity. A standby's volume gets this size if
