@@ -109,7 +109,7 @@ pub(super) fn load_modules() {
 /// Returns the best method that the class allows and the node has, and the proof that it is to give.
 ///
 /// A method gives its strongest proof, except that RDMA, which has no TLS, is not given up for it. For an
-/// encrypted volume, TLS outranks both RDMA and the order of the methods.
+/// encrypted volume, TLS outranks both RDMA and the order of the methods, and FUSE is its last resort.
 pub(super) async fn choose(
     node: &Node,
     choice: Attach,
@@ -117,6 +117,7 @@ pub(super) async fn choose(
     volume: &Volume,
 ) -> Result<(Method, Proof)> {
     let is_single_path = fabrics::is_single_path();
+    let spec = &volume.spec;
     let allowed: &[Method] = match choice {
         // A ublk device follows a target that moves.
         Attach::Auto if is_single_path => &[Method::Ublk, Method::NvmeTcp],
@@ -126,11 +127,11 @@ pub(super) async fn choose(
         Attach::Fuse => &[Method::Fuse],
         Attach::Iscsi => &[Method::Iscsi],
     };
-    let spec = &volume.spec;
+    let for_tls = (choice == Attach::Auto && spec.encrypted).then_some(&Method::Fuse);
     let has_rdma = volume.status.iter().any(|status| !status.rdma_paths.is_empty()) && fabrics::has_rdma()?;
     let keeps_rdma = has_rdma && !spec.encrypted && required < Proof::Tls;
     let (mut reasons, mut without_tls) = (Vec::new(), None);
-    for method in allowed {
+    for method in allowed.iter().chain(for_tls) {
         if spec.encrypted && choice == Attach::Auto && *method == Method::Ublk {
             await_initiator(node).await;
         }

@@ -52,6 +52,10 @@ pub(crate) fn old_linux_has_digests(cluster: &Cluster) {
         let claim = is_protected(machine, "auto", "Address", BEYOND_RETRIES);
         claim.sh(&format!("{HAS_STABLE_WRITES}; {CHANGE_IN_FLIGHT}"));
         claim.delete();
+        let secret = Claim::create(machine, "auto", "block", json!({"size": "64Mi", "encrypted": true}));
+        secret.mount();
+        await_authentication(&secret, "Tls");
+        secret.delete();
 
         machine.sh(iscsi::START_DAEMONS);
         let claim = is_protected(machine, "iscsi", "Chap", 2);
