@@ -307,7 +307,7 @@ impl Body {
     /// Lowest level at which all members understand the command.
     pub(crate) fn level(&self) -> FeatureLevel {
         if matches!(self, Body::CreateVolume(create) if create.spec.replicas_rise) {
-            return FeatureLevel::RELEASE_0_4;
+            return FeatureLevel::DEFAULT_REPLICAS;
         }
         if matches!(self, Body::CreateVolume(create) if create.spec.encrypted) {
             return self.policy_level().unwrap_or(FeatureLevel::FIRST).max(FeatureLevel::SECURITY);
@@ -329,13 +329,13 @@ impl Body {
             Body::PutNode { spec, .. } if spec.has_cache() => FeatureLevel::CACHE,
             Body::PutNode { spec, .. } if spec.listens_by(Transport::Iscsi) => FeatureLevel::ISCSI,
             Body::PutNode { spec, .. } if spec.needs_transports() => FeatureLevel::TRANSPORTS,
-            Body::SetAttachments { change, .. } if change.has_chap() => FeatureLevel::RELEASE_0_4,
+            Body::SetAttachments { change, .. } if change.has_chap() => FeatureLevel::PROTECTED_PODS,
             Body::SetAttachments { change, .. } if change.is_about_proofs() => FeatureLevel::LOGINS,
             Body::SetAttachments { change, .. } if change.has_sockets() => FeatureLevel::TRANSPORTS,
             Body::SetAttachments { .. } => FeatureLevel::ATTACHMENTS,
             Body::SetClaimRecord { .. } => FeatureLevel::MAINTENANCE,
             Body::SetCordon { cordon: Some(cordon), .. } if cordon.policy == DrainPolicy::AcceptOutage => {
-                FeatureLevel::RELEASE_0_4
+                FeatureLevel::DEFAULT_REPLICAS
             }
             Body::SetCordon { .. } | Body::ReviewCordons(_) => FeatureLevel::MAINTENANCE,
             Body::MoveTarget { .. }

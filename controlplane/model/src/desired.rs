@@ -58,7 +58,7 @@ impl State {
             reservations: self.reservations_on(name),
             unsafe_no_iommu: node.spec.unsafe_no_iommu,
             allocate_by_chunk: self.level >= FeatureLevel::CHUNKS,
-            log_checksums: self.level >= FeatureLevel::RELEASE_0_4,
+            log_checksums: self.level >= FeatureLevel::CHECKSUM_LOG,
             sockets: self.sockets_on(name).filter_map(|id| self.desired_socket(id, name)).collect(),
             former_access: Default::default(),
         })

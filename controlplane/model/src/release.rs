@@ -195,7 +195,7 @@ impl<'a> Survey<'a> {
     /// Returns the problem of a volume that would have two replicas out of service. Every member checks a
     /// release again, so the rule waits until all know it.
     fn second_outage(&self) -> Option<Problem> {
-        if self.state.level < FeatureLevel::RELEASE_0_4 {
+        if self.state.level < FeatureLevel::DEFAULT_REPLICAS {
             return None;
         }
         let mut short = self.volumes().filter(|volume| {

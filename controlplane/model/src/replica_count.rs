@@ -75,7 +75,7 @@ impl State {
             (spec.replicas, spec.replicas_rise) = match existing {
                 Some(Volume { spec, .. }) => (spec.replicas, spec.replicas_rise),
                 None if self.level < FeatureLevel::REPLICATION => (1, false),
-                None => (self.default_replicas(&spec.selector), self.level >= FeatureLevel::RELEASE_0_4),
+                None => (self.default_replicas(&spec.selector), self.level >= FeatureLevel::DEFAULT_REPLICAS),
             };
         }
     }

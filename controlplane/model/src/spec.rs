@@ -363,7 +363,7 @@ pub(crate) fn feature_levels(policy: VolumePolicy) -> impl Iterator<Item = Featu
         (checksums || scrub_interval.is_some(), FeatureLevel::CHECKSUMS),
         (!limits.is_default(), FeatureLevel::LIMITS),
         (!socket_protocol.is_default(), FeatureLevel::CONTROLLERS),
-        (unsafe_write_cache, FeatureLevel::RELEASE_0_4),
+        (unsafe_write_cache, FeatureLevel::WRITE_CACHE),
     ]
     .into_iter()
     .filter_map(|(is_used, level)| is_used.then_some(level))

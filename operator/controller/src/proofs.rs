@@ -99,7 +99,7 @@ impl ProofReader {
         });
         Proofs {
             sealing_key: Some(self.key.public().to_owned()),
-            level: (level >= FeatureLevel::RELEASE_0_4).then_some(level),
+            level: (level >= FeatureLevel::PROTECTED_PODS).then_some(level),
             secrets: names.zip(secrets).collect(),
             logins: logins.collect(),
         }
@@ -137,7 +137,7 @@ impl ProofReader {
             Ok(Err(kube::Error::Api(status))) => return Err(status.message),
             Ok(Err(_)) | Err(_) => return Err("the apiserver does not answer".to_owned()),
         };
-        let (secret, needed) = (parse(secret)?, FeatureLevel::RELEASE_0_4);
+        let (secret, needed) = (parse(secret)?, FeatureLevel::BOUND_HOSTS);
         if secret.files.contains_key(ADDRESSES_KEY) && level < needed {
             return Err(format!("addresses need feature level {needed}, and the cluster has {level}"));
         }

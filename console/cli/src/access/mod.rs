@@ -194,7 +194,7 @@ impl Change {
         }
         let needed = self.allow.iter().filter_map(|admission| match admission.way {
             Way::Key => Some(FeatureLevel::LOGINS),
-            Way::Address(_) => Some(FeatureLevel::RELEASE_0_4),
+            Way::Address(_) => Some(FeatureLevel::BOUND_HOSTS),
             Way::Name => None,
         });
         if let Some(needed) = needed.max() {

@@ -96,7 +96,7 @@ impl State {
             || reaches(FeatureLevel::RECORDS)
             || reaches(FeatureLevel::MAINTENANCE)
             || reaches(FeatureLevel::CHUNKS)
-            || reaches(FeatureLevel::RELEASE_0_4)
+            || reaches(FeatureLevel::CHECKSUM_LOG)
         {
             // The desired state of every node depends on these levels, and its reports are read again.
             self.nodes.keys().for_each(|node| context.desired(node));

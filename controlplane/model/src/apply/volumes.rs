@@ -435,7 +435,7 @@ impl State {
     /// Refuses a count or a policy that is out of range, or that older members would not understand.
     pub(crate) fn check_replicas(&self, spec: &VolumeSpec) -> Result<(), Refusal> {
         if spec.replicas_rise {
-            self.needs(FeatureLevel::RELEASE_0_4)?;
+            self.needs(FeatureLevel::DEFAULT_REPLICAS)?;
         }
         match spec.replicas {
             0 => Err(Refusal::OutOfRange { field: Field::Replicas, rule: Rule::AtLeastOne }),

@@ -86,6 +86,12 @@ levels! {
     }
     level 21, protocol 18 {
         RELEASE_0_4: "the guarantee that all members and daemons run 0.4.0 or later",
+        CHECKSUM_LOG: "the checksum log of lone replicas",
+        DEFAULT_REPLICAS: "a default replica count that rises, and that drains protect",
+        WRITE_CACHE: "`writeCache: Unsafe`",
+        ENCRYPTED_BACKUPS: "encryption of all backups of a target with a key",
+        BOUND_HOSTS: "hosts that are bound to their addresses",
+        PROTECTED_PODS: "CHAP and the kernel's TLS for attached nodes",
     }
 }
 

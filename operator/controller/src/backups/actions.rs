@@ -121,7 +121,7 @@ impl Backups<'_> {
         let mut store = store.map_err(Problem::invalid_target)?;
         if target.spec.key_secret.is_some() {
             let control = &self.context.control;
-            if matches!(task, Task::Backup { .. }) && control.level() < FeatureLevel::RELEASE_0_4 {
+            if matches!(task, Task::Backup { .. }) && control.level() < FeatureLevel::ENCRYPTED_BACKUPS {
                 // A level that is out of date would leave the backup in clear.
                 control.cluster().await.map_err(Problem::no_mover)?;
             }

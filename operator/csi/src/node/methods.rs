@@ -51,7 +51,7 @@ impl Method {
     async fn strongest_proof(self, node: &Node, volume: &Volume) -> (Proof, &'static str) {
         // After a rollback, release 0.3.0 would know neither CHAP nor the kernel's TLS.
         let level = volume.status.as_ref().and_then(|status| status.feature_level);
-        let has_level = level >= Some(FeatureLevel::RELEASE_0_4.0.into());
+        let has_level = level >= Some(FeatureLevel::PROTECTED_PODS.0.into());
         match self {
             Self::Iscsi if has_level => (Proof::Chap, "it has no TLS"),
             Self::Iscsi => (Proof::None, "CHAP needs feature level 21: see `kubectl get bsc`"),

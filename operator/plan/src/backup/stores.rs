@@ -71,7 +71,7 @@ impl BackupKeys {
             return Err(Problem::no_key("the backup key has changed, so the backup starts again"));
         }
         let keys = self.for_reading();
-        Ok(if level >= FeatureLevel::RELEASE_0_4 { keys.encrypting(current) } else { keys })
+        Ok(if level >= FeatureLevel::ENCRYPTED_BACKUPS { keys.encrypting(current) } else { keys })
     }
 }
 
@@ -141,7 +141,8 @@ mod tests {
             let (id, description) = (format!("{snapshot}.{snapshot}").parse().unwrap(), Default::default());
             Task::Backup { id, snapshot, taken_at_ms: 0, description, key: key.map(|key| key.wrap(&data)) }
         };
-        let (rotated, level) = (keys(&[("key", &[2; 32]), ("old", &[1; 32])]), FeatureLevel::RELEASE_0_4);
+        let (rotated, level) =
+            (keys(&[("key", &[2; 32]), ("old", &[1; 32])]), FeatureLevel::ENCRYPTED_BACKUPS);
         let given = rotated.for_task(&backup(Some(&new)), level).unwrap();
         assert!(given.current() == Some(&new.store_key()) && given.find(old.store_key().id()).is_some());
         assert!(rotated.for_task(&backup(Some(&old)), level).is_err(), "it would need two keys");

@@ -345,7 +345,7 @@ impl World {
             checksums,
             limits: self.users.limits,
             // Hosts choose FUA for some writes, so the cache exercises both kinds. Earlier levels refuse it.
-            unsafe_write_cache: self.state.level() >= basalt_model::FeatureLevel::RELEASE_0_4,
+            unsafe_write_cache: self.state.level() >= basalt_model::FeatureLevel::WRITE_CACHE,
             ..spec
         };
         self.order(Mutation::CreateVolume { name: name.clone(), uid: None, adopt: None, spec });

@@ -46,12 +46,33 @@ impl Played {
 
 #[test]
 fn a_login_by_chap_waits_for_its_feature_level() {
-    for (level, is_taken) in [(FeatureLevel::EXPENDABLE, false), (FeatureLevel::RELEASE_0_4, true)] {
+    for (level, is_taken) in [(FeatureLevel::EXPENDABLE, false), (FeatureLevel::PROTECTED_PODS, true)] {
         let (mut played, chap) = (Played::with_volume_at(level), Login { proof: Proof::Chap, ..login() });
         let answer = played.attach_with(&[7], |change| change.logins = [(HOST.into(), chap)].into());
         assert_eq!(answer.is_ok(), is_taken, "{answer:?}");
         assert_eq!(State::decode(&played.state.encode().unwrap()).unwrap(), played.state);
     }
+}
+
+#[test]
+fn golden_level_21_stays_readable() {
+    let mut played = Played::at_level(FeatureLevel::RELEASE_0_4, &[512]);
+    played.pass(10);
+    let spec = VolumeSpec { size: Bytes(8 << 20), unsafe_write_cache: true, ..VolumeSpec::default() };
+    played.create(0, spec).unwrap();
+    played.blocks = &[512; 2];
+    played.add_node(1, "");
+    played.pass(1);
+    let chap = Login { proof: Proof::Chap, ..login() };
+    played.attach_with(&[7], |change| change.logins = [(HOST.into(), chap)].into()).unwrap();
+    for (file, mark) in [("create", "replicas_rise"), ("raise", "\"raise\""), ("chap", "\"chap\"")] {
+        let mut commands = played.log.iter().map(|command| command.encode().unwrap());
+        let bytes = commands.find(|bytes| String::from_utf8_lossy(bytes).contains(mark)).expect(mark);
+        check_golden(&format!("command-21-{file}"), &bytes);
+        assert!(played.log.contains(&Command::decode(&bytes).unwrap()));
+    }
+    check_golden("state-21", &played.state.encode().unwrap());
+    assert_eq!(State::decode(&played.state.encode().unwrap()).unwrap(), played.state);
 }
 
 #[test]

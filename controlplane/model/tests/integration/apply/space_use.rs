@@ -67,7 +67,7 @@ fn nothing_new_is_stored_or_desired_below_level_20() {
 fn pools_log_checksums_from_level_21_on() {
     let mut played = Played::of_level(FeatureLevel::RELEASE_0_3, 1);
     let before = played.state.desired(&node(0)).unwrap();
-    played.ask(Mutation::SetFeatureLevel { level: FeatureLevel::RELEASE_0_4 }).unwrap();
+    played.ask(Mutation::SetFeatureLevel { level: FeatureLevel::CHECKSUM_LOG }).unwrap();
     let after = played.state.desired(&node(0)).unwrap();
     assert!(!before.log_checksums && after.log_checksums && after.revision > before.revision);
 }

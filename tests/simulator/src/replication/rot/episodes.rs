@@ -189,7 +189,7 @@ fn only_replica(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> 
     if fault != Termination {
         world.pass(WINDOW)?;
     }
-    if world.state.level() >= FeatureLevel::RELEASE_0_4 {
+    if world.state.level() >= FeatureLevel::CHECKSUM_LOG {
         world.write_neighbours(&pages[..1])?;
     }
     world.crash(&[fault], world.subject().roles.target);
