@@ -239,6 +239,7 @@ mod tests {
             },
             topology: serde_json::from_value(topology).unwrap(),
             trash_retention: Some(Retention::Text("0".to_owned())),
+            expose_to_pods: true,
         };
         assert_eq!(parse(all).unwrap(), expected);
     }

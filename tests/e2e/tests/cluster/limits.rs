@@ -30,7 +30,7 @@ pub(super) fn change_live_and_outlive_the_target(cluster: &Cluster) {
 
     delete(cluster, NAME);
     cluster.wait("storagenodes", &node, ONLINE_DEADLINE, "online", is_online).unwrap();
-    verify_soon(cluster, &online(cluster, "data"));
+    verify_soon(cluster, "data");
 }
 
 /// Applies the Volume, and waits until all its nodes show the limit.

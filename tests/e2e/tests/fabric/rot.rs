@@ -187,8 +187,7 @@ pub(crate) fn after_a_crash(fabric: &Fabric) -> Result<()> {
     let stored =
         stored.into_iter().map(|(node, tag)| Stored::find(fabric, node, tag)).collect::<Result<Vec<_>>>()?;
 
-    // An idle region closes within this time (docs/internals/checksums.md).
-    pause(Duration::from_secs(30));
+    pause("an idle region closes within this time", Duration::from_secs(30));
     Host::connect(&neighbour_nqn)?.fill(near)?;
     Node::ALL.into_iter().try_for_each(|node| Fault::Kill.strike(fabric, node))?;
     stored[..3].iter().try_for_each(|stored| stored.damage(ALL, Damage::Flipped))?;

@@ -39,7 +39,7 @@ pub(crate) fn claims_return(cluster: &Cluster) {
     assert_eq!(cluster.get("volumes", volume).unwrap().unwrap()["spec"]["limits"]["iops"], "5k");
     let again = site.finish("restore-claims default")["claims"][0].take();
     assert!(again["state"] == "Restored" && again["volume"] == volume, "{again}");
-    assert_eq!(online(cluster, volume)["status"]["inSync"], "3/3");
+    assert_eq!(crate::online(cluster, volume)["status"]["inSync"], "3/3");
 
     // No controller removes the finalizers here.
     for object in ["pvc lost".to_owned(), format!("pv {volume}")] {
