@@ -246,8 +246,8 @@ impl Scheduler {
         decisions
     }
 
-    /// Queues the volumes that await more nodes, if this node's pools have changed. Most changes of a node are
-    /// reports, which must not scan all volumes.
+    /// Queues the volumes that await more nodes, if this node's pools have changed. Most changes of a node
+    /// are reports, which must not scan all volumes.
     fn note_pools(&mut self, state: &State, name: &NodeName) {
         let pools = || state.nodes.get(name).into_iter().flat_map(|node| node.lasting_pools());
         let known = self.lasting_pools.entry(name.clone()).or_default();

@@ -29,7 +29,8 @@ use self::record::{Claim, Heartbeat, Token};
 use crate::disk::Disk;
 use crate::error::FilesError;
 
-/// Addresses of the two blocks. They lie before the first frame of area 1, and in a gap of a pool's checksum log.
+/// Addresses of the two blocks. They lie before the first frame of area 1, and in a gap of a pool's checksum
+/// log.
 const CLAIM_ADDRESS: u64 = 256 << 10;
 const HEARTBEAT_ADDRESS: u64 = CLAIM_ADDRESS + crate::BLOCK_BYTES;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);

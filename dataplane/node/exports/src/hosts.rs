@@ -93,7 +93,8 @@ fn by_secret(attached: &AttachedHosts) -> impl Iterator<Item = Host> {
     hosts.filter(|host| attached.hosts.iter().all(|node| node.nqn != host.name()))
 }
 
-/// Makes an attached host keep to its login. The name of a host with a key for iSCSI is admitted from nowhere.
+/// Makes an attached host keep to its login. The name of a host with a key for iSCSI is admitted from
+/// nowhere.
 fn require(hosts: &mut Hosts, name: &Nqn, login: &Login) {
     hosts.addresses.extend(login.addresses.clone().map(|addresses| (name.clone(), addresses)));
     let mut keys = login.keys.iter().map(|key| SharedKey(&key.0));

@@ -24,8 +24,8 @@ const OBJECTS: [&str; 10] = [
 ];
 
 /// Script that lists a node's mounts, state files, folders of pods' volumes and NVMe/TCP peers.
-/// UIDs of pods are left out, because a scenario may start the example's pod anew. So are the daemon's links to
-/// other replicas, which move with the example's target.
+/// UIDs of pods are left out, because a scenario may start the example's pod anew. So are the daemon's links
+/// to other replicas, which move with the example's target.
 const ON_NODE: &str = r#"set -e
     awk '$5 ~ "kubernetes.io.csi|/shares/|^/run/basalt/" { sub("/pods/[^/]*", "/pods/UID", $5); print "mount", $5 }' /proc/1/mountinfo
     find /run/basalt -xdev -name '*.json' -printf 'state files in %h\n' | uniq -c

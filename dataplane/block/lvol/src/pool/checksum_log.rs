@@ -9,7 +9,8 @@
 //! would let a crash apply them to entries that were set without the log.
 //!
 //! The mark of an open region names the log by its id. If records may be lost, the log takes a new id. A
-//! crash then leaves all data of the regions with the former id unverified, so nothing sound is taken for rot.
+//! crash then leaves all data of the regions with the former id unverified, so nothing sound is taken for
+//! rot.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

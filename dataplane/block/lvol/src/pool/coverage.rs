@@ -1,7 +1,7 @@
 //! Coverage: which data a crash may leave unverified (docs/internals/checksums.md, "After a crash").
 //!
-//! A volume is *covered* if the table and the log together always have its checksums on disk. Every volume is,
-//! except for a replica whose member record names other in-sync replicas. The writes of that one are not
+//! A volume is *covered* if the table and the log together always have its checksums on disk. Every volume
+//! is, except for a replica whose member record names other in-sync replicas. The writes of that one are not
 //! logged, so a crash leaves the chunks that it can write in place *exposed*.
 //!
 //! An import derives the exposed chunks from the maps and the member records. So a replica is covered before
