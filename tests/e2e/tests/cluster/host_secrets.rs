@@ -104,8 +104,9 @@ pub(super) fn life_of_a_secret(cluster: &Cluster) {
 
 /// Lets the plugin make the Secrets, for a host and for its own run.
 fn by_the_command_line(cluster: &Cluster) {
+    let kubeconfig = &format!("--kubeconfig={}", cluster.state().join("kube/kubeconfig").display());
     let hosts = |flag: &str, host: &str| -> Value {
-        let words = ["volume", "hosts", "guarded", flag, host, "--wait", "--output=json"];
+        let words = ["volume", "hosts", "guarded", flag, host, "--wait", "--output=json", kubeconfig];
         serde_json::from_str(&cluster.basalt(&words).unwrap()).unwrap()
     };
     let allowed = hosts("--allow", HOST)["hosts"][0].take();
@@ -117,7 +118,7 @@ fn by_the_command_line(cluster: &Cluster) {
     assert_eq!(hosts("--allow", &format!("{HOST}@127.0.0.1"))["changed"], true);
     assert!(gets_in(cluster, &[]));
     hosts("--deny", HOST);
-    cluster.basalt(&["verify", "guarded", "--size=64KiB", "--check-only"]).unwrap();
+    cluster.basalt(&["verify", "guarded", "--size=64KiB", "--check-only", kubeconfig]).unwrap();
     let left = ["get", "secrets", "--all-namespaces", "--field-selector=type=basalt.storage/host", "-oname"];
     assert_eq!(kubectl(cluster, &left, ""), "");
 }

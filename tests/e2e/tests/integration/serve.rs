@@ -229,7 +229,7 @@ fn hosts_authenticate_by_files_that_sighup_reads_again() {
     let (old, new) = (file("old", OLD), file("new", NEW));
     verify(&old).unwrap();
     assert!(verify("--digests").unwrap_err().contains("does not allow host"), "also on loopback");
-    assert!(verify("--digests").unwrap_err().contains("spec.hostSecrets"));
+    assert!(verify("--digests").unwrap_err().contains("give its file with --dhchap"));
     assert!(verify(&format!("--host-nqn={HOST}")).unwrap_err().contains("--dhchap"));
     reload(&NEW.replace("Gu", "gu"), "keeps its earlier credentials");
     verify(&old).unwrap();
