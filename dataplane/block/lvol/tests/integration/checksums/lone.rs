@@ -39,6 +39,10 @@ fn at_each_step_of_a_power_failure_rot_is_found_and_nothing_else() {
                 bytes.write(0, &[round; 8192]).await.unwrap();
                 bytes.write(1024, &[round + 1; 6144]).await.unwrap();
                 bytes.write(512, &[round + 2; 512]).await.unwrap();
+                // No single sector tears, but the cache may keep any of them.
+                for sector in [1, 3, 5, 7] {
+                    bytes.write(5 * PAGE + sector * 512, &[round; 512]).await.unwrap();
+                }
                 bytes.write_zeroes(2 * PAGE, PAGE).await.unwrap();
                 bytes.write_durably(2 * PAGE, &[round + 3; 3 * 4096]).await.unwrap();
                 rig.write(1, 3, round + 4).await;
