@@ -9,7 +9,7 @@ use basalt_dma::{Buffer, Payload, crc32c};
 use super::{Checker, Claim, units_of};
 use crate::checksums::{disk_of, length, private_copy, sector_sums, zeroes_crc};
 use crate::layout::checksum_log::LoggedWrite;
-use crate::layout::checksums::{Entry, SECTOR_BYTES};
+use crate::layout::checksums::Entry;
 use crate::layout::{PAGE_BYTES, UNIT_BYTES};
 use crate::metadata_client::{GrantedChunk, MetadataResponse, TableRequest};
 
@@ -88,10 +88,8 @@ impl Checker {
     /// stored nowhere, so the units are read, unless they are zeroes.
     async fn add_sectors(&self, records: &mut [LoggedWrite], bytes: &Range<u64>, payload: &Payload) {
         let part_of = |unit: u64| bytes.start.max(unit * UNIT_BYTES)..bytes.end.min((unit + 1) * UNIT_BYTES);
-        let may_tear = |record: &LoggedWrite| {
-            let part = part_of(record.unit);
-            record.old.is_some() && record.new.is_trusted() && length(part.end - part.start) > SECTOR_BYTES
-        };
+        // A write of one sector counts too: the disk's cache may keep it, and lose an earlier one.
+        let may_tear = |record: &LoggedWrite| record.old.is_some() && record.new.is_trusted();
         let zeroes = Some(Entry::trusted(zeroes_crc()));
         let mut needed = records.iter().filter(|it| may_tear(it) && it.old != zeroes).map(|it| it.unit);
         let (first, mut found): (_, Option<Buffer>) = (needed.next(), None);
