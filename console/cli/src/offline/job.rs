@@ -1,5 +1,7 @@
 //! Runs of a tool in a copy of a workload's pod, which has the same image, mounts and privileges.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, bail, ensure};
 use basalt_crds::storage_cluster::{COMPONENT_LABEL, NAME};
 use basalt_model::RunningTime;
@@ -15,6 +17,8 @@ use crate::wait::{self, Poll};
 /// File whose content the kubelet copies into the status of a pod that has ended. That works even where the
 /// apiserver cannot reach the kubelet.
 pub(super) const MESSAGE_FILE: &str = "/termination-log";
+/// Longest wait for a line of progress. A kubelet that does not answer must not hide the tool's end.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Reasons of a waiting container that time may mend.
 const STARTING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
@@ -126,7 +130,7 @@ impl Job {
     async fn last_line(&self, site: &Site) -> Option<String> {
         let (api, params) =
             (site.release.api::<Pod>(), LogParams { tail_lines: Some(1), ..LogParams::default() });
-        let log = site.kubernetes().ask("read the log of a pod", api.logs(&self.name, &params)).await.ok()?;
+        let log = tokio::time::timeout(PROGRESS_TIMEOUT, api.logs(&self.name, &params)).await.ok()?.ok()?;
         log.lines().next().map(str::to_owned)
     }
 
