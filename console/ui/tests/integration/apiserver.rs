@@ -271,7 +271,7 @@ impl Cluster {
         kubectl(&self.fixture, "delete pv spare", "");
         self.done("delete", self.plain, "confirm=plain", "Volume plain is being deleted");
         let left = kubectl(&self.fixture, "get bv -o jsonpath={.items[*].metadata.name}", "");
-        assert_eq!(left, "again huge pvc-1 replaced");
+        assert_eq!(left, "again huge keyed pvc-1 replaced");
     }
 
     /// Carries an action out, and checks the notice on the next page.

@@ -213,6 +213,7 @@ proptest! {
         }
         let mut world = history.world;
         world.control.reachable = true;
+        world.schedule();
         world.come_to_rest();
         no_orphans(&world);
         at_rest(&world);
@@ -256,8 +257,7 @@ proptest! {
         }
         for (name, node) in &world.nodes {
             let state = &world.control.state;
-            let held = state.volumes().values().any(|volume| volume.placement.node.as_str() == name)
-                || state.snapshots().values().any(|snapshot| snapshot.placement.node.as_str() == name);
+            let held = state.ids_on(&name.parse().unwrap()).next().is_some();
             prop_assert!(held || node.metadata.deletion_timestamp.is_none(), "{name} is stuck");
         }
         for node in world.control.state.nodes().keys() {

@@ -114,7 +114,8 @@ async fn a_drain_waits_with_a_reason_until_the_node_is_released() {
     let cluster = json!(storage_cluster(&render(&["--set=drainPolicy=Strict"])));
     let nodes = "{apiVersion: v1, kind: Node, metadata: {name: n-1, annotations: {karpenter.sh/do-not-disrupt: 'false'}}}\n---\n\
         {apiVersion: v1, kind: Node, metadata: {name: worker}}";
-    apply(&fixture, &["", &cluster.to_string(), NODE, VOLUME, OWN_POD, nodes].join("\n---\n"));
+    let volume = VOLUME.replace("size:", "replicas: 1, size:");
+    apply(&fixture, &["", &cluster.to_string(), NODE, &volume, OWN_POD, nodes].join("\n---\n"));
     let client = client_as(&fixture.kubeconfig(), Some(OPERATOR)).await;
     let control = Arc::new(Control::new(Arc::new(Faults::new(None)), None));
     work(&client, &context(&client, &control)).await;

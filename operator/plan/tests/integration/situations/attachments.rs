@@ -187,6 +187,7 @@ fn the_preferred_node_gets_the_volume_if_it_can() {
     ] {
         world.create_volume(name, ReclaimPolicy::Delete);
         world.change_volume(name, |spec| {
+            spec.replicas = Some(1);
             (spec.size, spec.preferred_node) = (Size::Text(size.into()), Some(preferred.into()))
         });
         world.come_to_rest();
