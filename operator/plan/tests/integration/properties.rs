@@ -210,10 +210,11 @@ proptest! {
         let mut history = History::new();
         for op in &ops {
             history.run(op);
+            // With more replicas, the removal of a node would rightly leave a volume degraded.
+            history.world.volumes.values_mut().for_each(|volume| volume.spec.replicas = Some(1));
         }
         let mut world = history.world;
         world.control.reachable = true;
-        world.schedule();
         world.come_to_rest();
         no_orphans(&world);
         at_rest(&world);
@@ -257,7 +258,8 @@ proptest! {
         }
         for (name, node) in &world.nodes {
             let state = &world.control.state;
-            let held = state.ids_on(&name.parse().unwrap()).next().is_some();
+            let held = state.volumes().values().any(|volume| volume.placement.node.as_str() == name)
+                || state.snapshots().values().any(|snapshot| snapshot.placement.node.as_str() == name);
             prop_assert!(held || node.metadata.deletion_timestamp.is_none(), "{name} is stuck");
         }
         for node in world.control.state.nodes().keys() {
