@@ -1,7 +1,7 @@
 //! Checksum log: the checksums of recent writes (docs/internals/disk-format.md, "Checksum log").
 //!
-//! It is a ring of pages between the superblocks of the lead. Each sector has its own header and checksum, so
-//! a page can be written again with more records, and may be torn.
+//! The log is a ring of pages between the superblocks of the lead. Each sector has its own header and
+//! checksum, so a page can be written again with more records, and may be torn.
 
 use std::ops::Range;
 

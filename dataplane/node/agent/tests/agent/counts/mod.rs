@@ -82,14 +82,14 @@ fn check(setup: Setup, written: &[(Kind, u32)]) {
         if setup.has_fua {
             assert!(counts.syncs <= 0.2 * replicas, "too many syncs: {case}");
         }
+        // A lone replica's write also calls the owner, which writes a page of the checksum log.
+        let log = if is_write && setup.replicas == 1 { 1.0 } else { 0.0 };
+        let (calls, kib_written) = (counts.owner_calls - log, counts.kib_written - 4.0 * log);
         if kind == Append {
             // One grant and one commit for each chunk, and its zeroes.
-            assert!(counts.owner_calls <= replicas / 8.0 && counts.kib_written <= 8.0 * replicas, "{case}");
+            assert!(calls <= replicas / 8.0 && kib_written <= 8.0 * replicas, "{case}");
         } else if setup.bytes == SMALL && matches!(kind, Read | HotOverwrite) {
-            assert!(
-                counts.owner_calls < 0.01 && counts.kib_read + counts.kib_written <= 4.0 * replicas,
-                "{case}"
-            );
+            assert!(calls < 0.01 && counts.kib_read + kib_written <= 4.0 * replicas, "{case}");
         }
     }
 }
@@ -103,17 +103,26 @@ fn steps_max(setup: Setup, kind: Kind, iops: u32) -> f64 {
         // Missed: these reads follow writes, and evict changed pages of checksums under their regions' locks.
         (Read, FAST) if is_large => (1.15, 1.15),
         (Read, _) => (1.1, 1.1),
+        // Missed: a lone replica's record in the checksum log is durable before the write begins. Under load
+        // it also waits for the running write of the log, and for its page of checksums.
+        (Overwrite, FAST) if !is_mirrored && is_large => (3.6, 6.25),
+        (Overwrite, FAST) if !is_mirrored => (2.5, 5.05),
+        (Overwrite | Overwrite128K, _) if !is_mirrored && is_large => (3.05, 6.0),
+        (Overwrite512, _) if !is_mirrored && is_large => (4.05, 7.0),
+        (Overwrite512, _) if !is_mirrored => (3.05, 5.05),
+        // Without other replicas to compare with, no idle region stays open.
+        (HotOverwrite, _) if !is_mirrored && is_large => (2.6, 4.9),
+        (Overwrite | Overwrite128K | HotOverwrite | Append, _) if !is_mirrored => (2.2, 4.4),
+        (FirstWrite, FAST) if !is_mirrored => (4.95, 7.1),
         // Without FUA, a write waits for the end of the running sync too.
         (Overwrite | LongOverwrite, FAST) => (1.1, 2.5),
-        // Without other replicas to compare with, no idle region stays open.
-        (HotOverwrite, _) if is_large && !is_mirrored => (1.35, 2.7),
         (Overwrite | Overwrite128K, _) if is_large => (2.2, 4.4),
         (Overwrite | Overwrite128K | HotOverwrite | LongOverwrite | Append, _) => (1.1, 2.2),
         // Missed: the marks, the page of checksums and a read of the rest of the unit precede the write.
         (Overwrite512, _) if is_large => (3.45, 5.15),
         (Overwrite512, _) => (2.2, 3.3),
         // Missed: writes that find the journal busy wait for its group, and share a flush and the next group.
-        (FirstWrite, FAST) if is_mirrored && is_large => (5.25, 10.4),
+        (FirstWrite, FAST) if is_large => (5.25, 10.4),
         (FirstWrite, FAST) => (4.2, 6.4),
         // Missed: the mirror's mark, the data and the journal's group follow each other.
         (FirstWrite, _) if is_mirrored => (3.0, 6.0),
