@@ -6,7 +6,7 @@
 //! lacks are noted only when a session enters the in-sync set: at the takeover, and at a join.
 //!
 //! A page that no other in-sync replica confirms is not served, copied or adopted while a witness of its
-//! region has yet to answer. That ends when the control plane removes or replaces the witness.
+//! region has yet to answer. That ends when the control plane removes the witness.
 
 use std::collections::BTreeMap;
 
@@ -87,10 +87,6 @@ impl Witnesses {
     /// Gives up the witnesses for which `stays` is false.
     pub(crate) fn retain(&mut self, stays: impl Fn(ReplicaId) -> bool) {
         self.lacks.retain(|replica, _| stays(*replica));
-    }
-
-    pub(crate) fn contains(&self, replica: ReplicaId) -> bool {
-        self.lacks.contains_key(&replica)
     }
 
     pub(crate) fn len(&self) -> usize {

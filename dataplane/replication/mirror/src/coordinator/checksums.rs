@@ -7,7 +7,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use basalt_clock::mark;
-use basalt_desired::ReplicaRole;
 use basalt_replica_wire::{Call, CallError, Reply, ScrubCall, Suspects};
 use futures::future::join_all;
 
@@ -54,17 +53,10 @@ impl Coordinator {
         }
     }
 
-    /// Gives up the witnesses that the control plane has removed, and the absent ones once it rebuilds a new
-    /// replica. It removes those only after that rebuild, which must not wait for them.
+    /// Gives up the witnesses that the control plane has removed. One that is only being replaced may still
+    /// return, so the rebuild of its replacement waits for it too.
     pub(super) fn give_up_witnesses(&self, state: &State) {
-        self.shared.integrity.change_witnesses(|witnesses| {
-            let mut replicas = state.desired.replicas.iter();
-            let is_replacing =
-                replicas.any(|it| it.role == ReplicaRole::Rebuilding && !witnesses.contains(it.id));
-            witnesses.retain(|id| {
-                state.role(id).is_some_and(|role| !is_replacing || role != ReplicaRole::OutOfSync)
-            });
-        });
+        self.shared.integrity.change_witnesses(|witnesses| witnesses.retain(|id| state.role(id).is_some()));
     }
 
     /// True if the only in-sync replica may have unverified pages that a witness has yet to vote on.

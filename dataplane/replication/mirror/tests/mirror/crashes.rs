@@ -118,17 +118,9 @@ fn a_verified_copy_wins_against_two_unverified_ones_unless_its_cache_may_have_fa
 
 #[test]
 fn a_recent_write_is_served_once_the_other_replica_confirms_it_or_is_given_up() {
-    let ends: [fn(&Rig); 3] = [
+    let ends: [fn(&Rig); 2] = [
         |rig| rig.set_role(2, ReplicaRole::Rebuilding),
         |rig| rig.order(|order| order.replicas.retain(|replica| replica.id != ReplicaId(2))),
-        // Replica 3 was removed before the crash, and now stands for a replacement.
-        |rig| {
-            rig.order(|order| {
-                let mut new = order.replicas[1].clone();
-                (new.id, new.slot, new.role) = (ReplicaId(3), 3, ReplicaRole::Rebuilding);
-                order.replicas.push(new);
-            });
-        },
     ];
     for end in ends {
         serving(async move |rig| {
@@ -137,6 +129,14 @@ fn a_recent_write_is_served_once_the_other_replica_confirms_it_or_is_given_up() 
             (1..=2).for_each(|id| rot_unseen(&rig, id, 0, 1));
             let scrubber = restart(&rig, &[2]).await;
             assert_eq!(rig.read(0..1).await, Err(IoError::Fenced));
+            // Replica 3 was removed before the crash, and now stands for a replacement.
+            rig.order(|order| {
+                let mut new = order.replicas[1].clone();
+                (new.id, new.slot, new.role) = (ReplicaId(3), 3, ReplicaRole::Rebuilding);
+                order.replicas.push(new);
+            });
+            rig.sleep(60 * SECOND).await;
+            assert_eq!(rig.read(0..1).await, Err(IoError::Fenced), "replica 2 may still return");
             end(&rig);
             assert_eq!(rig.read(0..1).await, Ok(vec![1]));
             rig.sleep(SECOND).await;
