@@ -170,7 +170,8 @@ fn attempt(command: &Command) -> anyhow::Result<bool> {
             let (path, nvme) = (disk.clone(), NvmeDisks::new(1));
             on_this_thread(async move |handle| {
                 let raw = open(&handle, &nvme, &path, false)?;
-                wipe_disk(&handle, &raw, path.display().to_string(), named, destroyed).await
+                wipe_disk(&handle, &raw, path.display().to_string(), named, destroyed).await?;
+                zero_tail(&path, raw.device().info().bytes()).context("cannot zero the end of the file")
             })??;
             print(&(), false, &format!("{} is blank\n", disk.display()))?;
             Ok(true)
@@ -227,6 +228,17 @@ async fn wipe_disk(
         Err(problem) => return Err(refusal(problem)),
     }
     Ok(basalt_zoned::erase(handle, &*zones, progress).await?)
+}
+
+/// Zeroes the bytes of a file behind its last whole block, which ends at `end`.
+fn zero_tail(path: &Path, end: u64) -> std::io::Result<()> {
+    let Some(metadata) = path.metadata().ok().filter(|it| it.is_file() && it.len() > end) else {
+        return Ok(());
+    };
+    let file = std::fs::File::options().write(true).open(path)?;
+    file.set_len(end)?;
+    file.set_len(metadata.len())?;
+    file.sync_all()
 }
 
 /// Fails with the remedy unless the person has named what would be lost.

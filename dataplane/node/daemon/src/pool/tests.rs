@@ -180,6 +180,7 @@ fn a_disk_is_wiped_only_when_what_is_lost_was_named() {
     // Somebody else's.
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[..4].copy_from_slice(b"XFSB");
+    bytes.extend(b"less than a block");
     std::fs::write(&path, &bytes).unwrap();
     let words = wipe(Some(directory.path()), None).unwrap_err().to_string();
     assert!(words.contains("an XFS file system") && words.contains("--force"), "{words}");
