@@ -226,7 +226,10 @@ fn with_advice(error: BlockingError, target: &Target) -> anyhow::Error {
             if refusal.status.bare() == Status::AUTHENTICATION_REQUIRED
                 && target.options.host.tls.is_none() =>
         {
-            anyhow::anyhow!("{subject} requires TLS: give the file of this host with --tls-psk")
+            anyhow::anyhow!(
+                "{subject} requires TLS, or admits this host only from other addresses: give the file of this \
+                 host with --tls-psk, or connect from one of those"
+            )
         }
         BlockingError::Bringup(BringupError::Authentication(AuthError::Required)) => {
             anyhow::anyhow!("{subject} requires authentication: give the file of this host with --dhchap")
