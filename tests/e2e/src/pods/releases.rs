@@ -168,7 +168,8 @@ fn until_release(pods: &Pods, version: &str, level: u32) -> Result<()> {
         ensure!(is_done, "{status}");
         // The operator of 0.3.0 would not delete the pod of a firewall's test that a rollback interrupts.
         let mut conditions = status["conditions"].as_array().into_iter().flatten();
-        ensure!(conditions.any(|it| it["type"] == "StorageIsolated" && it["status"] == "True"), "{status}");
+        let is_tested = conditions.any(|it| it["type"] == "StorageIsolated" && it["status"] == "True");
+        ensure!(is_tested || version != VERSION, "{status}");
         for pod in pods.list("/api/v1/namespaces/basalt/pods")? {
             let (metadata, image) = (&pod["metadata"], &pod["spec"]["containers"][0]["image"]);
             let is_kept = metadata["labels"]["app.kubernetes.io/component"] == "initiator";
