@@ -25,6 +25,8 @@ const KEYS: &str = "/proc/keys";
 const KEYRING: &str = "%:.nvme";
 /// Name of the probe's host, and of its subsystem.
 const PROBE_NQN: &str = "nqn.2026-01.storage.basalt:tls-probe";
+/// Loopback address of the probe's listener. A node may route 127.0.0.1 elsewhere, as the tests' guests do.
+const PROBE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 /// Longest wait for the probe's handshake, which is also that of the kernel.
 const HELLO_TIME_MAX: Duration = Duration::from_secs(10);
 /// Content type of the record that opens a handshake (RFC 8446, 5.1).
@@ -53,7 +55,7 @@ pub(super) fn forget(record: &Record) -> Result<()> {
 fn probe() -> Result<()> {
     replace(PROBE_NQN, PROBE_NQN, Some(LoginKey([0; 16])))?;
     let attempt = || {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let listener = TcpListener::bind((PROBE_ADDRESS, 0))?;
         let address = listener.local_addr()?;
         let options = format!(
             "transport=tcp,traddr={},trsvcid={},nqn={PROBE_NQN},hostnqn={PROBE_NQN},hostid={},tls",

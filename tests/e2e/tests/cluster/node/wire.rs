@@ -40,6 +40,7 @@ const HAS_STABLE_WRITES: &str = "grep -x 1 /sys/dev/block/$(stat -Lc %Hr:%Lr $da
 const INSTALL_TLSHD: &str = r#"mkdir -p /run/tools/{dev,proc,sys}; tar -x -C /run/tools -f tools.tar
     for folder in dev proc sys; do mount --bind /$folder /run/tools/$folder; done
     printf '%s\n' '#!/bin/sh' 'exec chroot /run/tools /usr/bin/keyctl "$@"' >keyctl; chmod +x keyctl
+    ip link set lo up; ip address add 127.0.0.2/32 dev lo
     echo 1 >/sys/module/cryptomgr/parameters/notests
     printf '%s\n' '[authenticate]' keyrings=.nvme >/run/tools/etc/tlshd.conf"#;
 
