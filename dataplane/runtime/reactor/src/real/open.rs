@@ -104,7 +104,8 @@ pub(super) fn describe(file: &File, read_only: bool, id: DiskId, poll: bool) -> 
         cache_lifetime: cache_lifetime(queue.as_ref()),
         discard: match &queue {
             Some(queue) => queue.is_positive("discard_max_bytes"),
-            None => !read_only && punches_holes(file, length),
+            // A partial block at the end is not part of the disk, and may be somebody's data.
+            None => !read_only && punches_holes(file, length.max(metadata.len())),
         },
         polled: poll && direct && queue.as_ref().is_some_and(|queue| queue.is_positive("io_poll")),
     };
