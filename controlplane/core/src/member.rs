@@ -132,12 +132,14 @@ impl<D: Disk> Member<D> {
         let tick = self.config.timing.tick;
         let mut ticks = 0;
         while now.monotonic.since(self.last_tick) >= tick {
-            self.last_tick = if ticks < TICKS_MAX { self.last_tick + tick } else { now.monotonic };
-            ticks += 1;
-            if ticks > TICKS_MAX {
+            if ticks == TICKS_MAX {
                 mark!("ticks-skipped");
+                self.sessions.skip(self.last_tick, now.monotonic);
+                self.last_tick = now.monotonic;
                 break;
             }
+            self.last_tick += tick;
+            ticks += 1;
             self.silent_ticks = self.silent_ticks.saturating_add(1);
             if !self.is_expelled() {
                 self.group.tick();

@@ -80,6 +80,15 @@ impl Sessions {
         (session.phase == Phase::Synced).then_some(session.last_heard)
     }
 
+    /// Leaves a pause of this member out of every silence. The daemons' messages from that time are still
+    /// unread.
+    pub(crate) fn skip(&mut self, from: Instant, until: Instant) {
+        let heard = self.sessions.values_mut().map(|session| &mut session.last_heard);
+        for since in heard.chain(self.absent.values_mut()) {
+            *since = (*since + until.since(from)).min(until);
+        }
+    }
+
     fn remove(&mut self, id: SessionId) -> Option<Session> {
         let session = self.sessions.remove(&id)?;
         if self.by_node.get(&session.hello.node) == Some(&id) {

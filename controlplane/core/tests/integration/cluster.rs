@@ -609,6 +609,21 @@ fn a_daemon_that_is_gone_shows_within_ten_seconds_also_over_a_change_of_leader()
 }
 
 #[test]
+fn a_pause_of_the_leader_does_not_count_as_the_silence_of_a_daemon() {
+    let mut world = World::new(16, 1);
+    world.mutate("n", put_node("n1")).unwrap();
+    connect(&mut world, 1, "n1", 7);
+    world.say(1, 1, NodeMessage::Report(full_report(100)));
+    world.run(SECOND / 2);
+    let live = |world: &World| world.members[&1].state().nodes()[&node_name("n1")].liveness.is_live();
+    world.now += 60 * SECOND;
+    world.run(SECOND);
+    assert!(live(&world));
+    world.run(4 * SECOND);
+    assert!(!live(&world), "the time in which the leader runs still counts");
+}
+
+#[test]
 fn full_and_failing_disks_stop_a_member_and_lose_nothing() {
     use basalt_raft::DiskFault;
     for fault in [DiskFault::Full, DiskFault::ReadOnly, DiskFault::SyncFails, DiskFault::Dead] {
