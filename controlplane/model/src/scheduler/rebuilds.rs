@@ -89,6 +89,11 @@ impl Review<'_> {
             replication.online_members().count().min(retained.len()) < volume.spec.replicas.into();
         let mut copies =
             replication.replicas.iter().filter(|replica| replica.role != ReplicaRole::OutOfSync).count();
+        // A failing rebuild may be waiting for the vote of another replica, which needs a session to give it
+        // (docs/internals/repair.md). So each one lends a slot to the other replicas of its volume.
+        let is_failing =
+            |replica: &&Replica| replica.role == ReplicaRole::Rebuilding && replica.failure.is_some();
+        let lent_slots: u32 = replication.replicas.iter().filter(is_failing).map(|_| 1).sum();
         for replica in replication.replicas.iter().filter(|replica| !replica.role.is_member()) {
             let possible = has_source
                 && (lacks_redundancy || retained.contains(&replica.id))
@@ -117,7 +122,11 @@ impl Review<'_> {
                     replication.mirror(volume.epoch).and_then(|mirror| mirror.rebuilds.get(&replica.id));
                 self.notes.queued.push(Rebuild {
                     stalled: has_failed.then_some(volume.modified),
-                    extra_slots: if progress == Some(&100) && !has_failed { REJOIN_SLOTS } else { 0 },
+                    extra_slots: if progress == Some(&100) && !has_failed {
+                        REJOIN_SLOTS
+                    } else {
+                        lent_slots
+                    },
                     copies,
                     full: replica.in_sync_until.is_none(),
                     created: volume.created,

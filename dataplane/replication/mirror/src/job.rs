@@ -63,6 +63,11 @@ impl Job {
         self.slot
     }
 
+    /// True if the job has failed for lack of a witness.
+    pub(crate) fn awaits_witness(&self) -> bool {
+        self.retry_unless_live.get().is_some()
+    }
+
     /// Runs a host's request, which the channel has validated.
     pub(crate) async fn serve(self, mut request: Request) -> Completion {
         let Queue { shared, handle, .. } = &*self.queue;

@@ -207,6 +207,28 @@ fn a_replica_that_has_missed_nothing_does_not_queue() {
 }
 
 #[test]
+fn a_rebuild_that_waits_for_another_replica_of_its_volume_lets_that_one_start() {
+    let mut played = Played::serving(3, 3);
+    let policy = RepairPolicy { rebuilds_per_node: 1, ..RepairPolicy::default() };
+    played.ask(Mutation::SetRepairPolicy { policy }).unwrap();
+    (1..3).for_each(|n| played.lose(n));
+    played.slow = true;
+    (1..3).for_each(|n| played.revive(n));
+    let rebuilding = |played: &Played| {
+        let replicas = played.replication().replicas.iter();
+        Vec::from_iter(replicas.filter(|it| it.role == ReplicaRole::Rebuilding).map(|it| it.id))
+    };
+    let [waiting] = rebuilding(&played)[..] else { panic!("{:?}", played.replication()) };
+    played.deviate(move |_, seen| {
+        if let Some(mirror) = seen.replica.as_mut().and_then(|replica| replica.mirror.as_mut()) {
+            mirror.failures.insert(waiting, "waits for another replica".into());
+        }
+    });
+    played.pass(0);
+    assert_eq!(rebuilding(&played).len(), 2);
+}
+
+#[test]
 fn replicas_share_a_zone_only_while_no_other_has_room() {
     let mut played = Played::new(3);
     played.add_node(3, "b");

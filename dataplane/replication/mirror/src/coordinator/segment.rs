@@ -11,6 +11,11 @@ use super::Coordinator;
 use super::session::OpenSession;
 use crate::span::Span;
 
+/// Failure of a rebuild that waits for a [witness](crate::witnesses). The control plane then gives the other
+/// replicas of the volume a slot, and does not let this rebuild keep other volumes waiting.
+const AWAITS_WITNESS: &str = "a block that a crash has left unverified waits for another replica; bring that one's node back, or \
+     declare it lost";
+
 impl Coordinator {
     /// Makes a segment equal on all replicas.
     pub(super) async fn resync_segment(&self, segment: Span) -> Result<(), IoError> {
@@ -30,10 +35,14 @@ impl Coordinator {
         session: Rc<OpenSession>,
         index: usize,
     ) -> Result<(), IoError> {
+        let (replica, job) = (session.replica, self.job());
         let hashes =
             async { if session.is_blank() { None } else { self.hashes(&[session], segment).await?.pop() } };
-        let written = self.job().copy(segment, index, hashes).await?;
-        self.state.borrow_mut().rebuilt_bytes += written;
+        let written = job.copy(segment, index, hashes).await;
+        if job.awaits_witness() {
+            self.note_failure(replica, AWAITS_WITNESS.to_owned());
+        }
+        self.state.borrow_mut().rebuilt_bytes += written?;
         Ok(())
     }
 

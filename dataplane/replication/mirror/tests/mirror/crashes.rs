@@ -62,6 +62,22 @@ fn a_replica_that_is_alone_for_a_moment_neither_serves_nor_adopts_its_rot() {
 }
 
 #[test]
+fn a_rebuild_reports_that_it_waits_for_a_witness() {
+    serving(async move |rig| {
+        two_replicas(&rig, false).await;
+        rot_unseen(&rig, 1, 5, 9);
+        restart(&rig, &[2]).await;
+        rig.set_role(3, ReplicaRole::Rebuilding);
+        rig.sleep(5 * SECOND).await;
+        let failure = rig.report().failures.get(&ReplicaId(3)).cloned();
+        assert!(failure.as_ref().is_some_and(|it| it.contains("another replica")), "{failure:?}");
+        rig.rebuild(2).await;
+        rig.until(|| rig.members().contains(&3)).await;
+        assert_eq!((rig.replica(3).blocks[&5], rig.report().failures.len()), (1, 0));
+    });
+}
+
+#[test]
 fn a_witness_keeps_its_vote_through_further_takeovers() {
     for pause in [SECOND / 10, 60 * SECOND] {
         serving(async move |rig| {
