@@ -26,7 +26,7 @@ use crate::admission::Permit;
 
 /// Silence after which a stream that is being opened tries a new connection.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Interval at which unused connections are closed, and servers that cannot share are forgotten.
+/// Interval at which unused connections are closed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Turns in which an idle connection is still polled; after that its socket's readiness is awaited.
 const IDLE_TURNS: u32 = 64;
@@ -51,11 +51,10 @@ pub struct Greeting {
     pub answer: Vec<u8>,
 }
 
-/// Opens a stream to `address`, or a connection of its own if the server cannot share one. The deadline is
-/// the caller's.
+/// Opens a stream to `address`. The deadline is the caller's.
 ///
 /// # Errors
-/// The reason why the server cannot be reached.
+/// The reason why the server cannot be reached; [`SocketError::Unsupported`] if it shares no connections.
 pub async fn connect_shared(
     handle: &Handle,
     address: SocketAddr,
@@ -70,16 +69,9 @@ pub async fn connect_shared(
         }
         hub.borrow_mut().routes.retain(|_, other| !Rc::ptr_eq(other, &stream.connection));
     }
-    if !hub.borrow().unable.contains_key(&address) {
-        let stream = hub.borrow_mut().join_or_connect(route, greeting)?;
-        match stream.accepted().await {
-            Ok(()) => return Ok(AnySocket::Shared(stream)),
-            Err(SocketError::Unsupported) => drop(hub.borrow_mut().unable.insert(address, handle.now())),
-            Err(SocketError::Reset) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    handle.connect(address).map(AnySocket::Dedicated)
+    let stream = hub.borrow_mut().join_or_connect(route, greeting)?;
+    stream.accepted().await?;
+    Ok(AnySocket::Shared(stream))
 }
 
 async fn is_accepted_soon(handle: &Handle, stream: &Stream) -> bool {
@@ -125,8 +117,6 @@ struct Hub {
     entries: Slab<Entry>,
     /// Connections that new streams use.
     routes: BTreeMap<Route, Shared>,
-    /// Servers that cannot share connections, and when they said so.
-    unable: BTreeMap<SocketAddr, Instant>,
     ready: ReadyList,
     tokens: Vec<u64>,
     /// Entries that are polled in every turn.
@@ -157,7 +147,6 @@ impl Hub {
             poller: None,
             entries: Slab::new(),
             routes: BTreeMap::new(),
-            unable: BTreeMap::new(),
             ready: ReadyList::new(),
             tokens: Vec::new(),
             active: Vec::new(),
@@ -219,14 +208,13 @@ impl Hub {
     }
 
     fn sweep(&mut self) {
-        self.unable.retain(|_, since| self.handle.now().since(*since) < SWEEP_INTERVAL);
         for (_, Entry { connection, served, .. }) in &mut self.entries {
             let is_used = !connection.borrow().streams.is_empty();
             if served.as_mut().is_some_and(|served| !std::mem::replace(&mut served.was_used, is_used)) {
                 connection.borrow_mut().fail(SocketError::TimedOut);
             }
         }
-        match self.poller.take_if(|_| self.entries.is_empty() && self.unable.is_empty()) {
+        match self.poller.take_if(|_| self.entries.is_empty()) {
             Some(poller) => self.handle.remove_poller(poller),
             None => self.plan_sweep(),
         }

@@ -23,7 +23,7 @@ struct Rig {
     backlog: RefCell<Backlog>,
     accepted: RefCell<VecDeque<AnySocket>>,
     connections: Cell<usize>,
-    is_older: Cell<bool>,
+    is_foreign: Cell<bool>,
 }
 
 fn address() -> SocketAddr {
@@ -40,8 +40,9 @@ fn play(test: impl AsyncFnOnce(&Rig) + 'static) {
     let mut reactors =
         nodes.map(|node| Reactor::new(Box::new(world.driver(node)), &ReactorOptions::default()));
     let [server, client] = reactors.each_ref().map(Reactor::handle);
-    let (backlog, accepted, connections, is_older) = Default::default();
-    let rig = Rc::new(Rig { world: world.clone(), nodes, client, backlog, accepted, connections, is_older });
+    let (backlog, accepted, connections, is_foreign) = Default::default();
+    let rig =
+        Rc::new(Rig { world: world.clone(), nodes, client, backlog, accepted, connections, is_foreign });
     let (listener, served) = (server.listen(address()).unwrap(), Rc::clone(&rig));
     server.clone().add_poller(move || served.accept(&server, listener.accept().unwrap()));
     let (task, limit) =
@@ -62,7 +63,7 @@ impl Rig {
         self.accepted.borrow_mut().extend(std::iter::from_fn(|| self.backlog.borrow().accept()));
         let Some(socket) = socket else { return Progress::Idle };
         self.connections.update(|count| count + 1);
-        if self.is_older.get() {
+        if self.is_foreign.get() {
             socket.send(&[Segment::new(b"no!")]).unwrap();
         } else {
             let (permit, _) = Admission::of(server, 4096).admit(None, ConnectionLimits::DEFAULT).unwrap();
@@ -184,15 +185,11 @@ fn closed_stream_delivers_its_data_and_ends_alone() {
 }
 
 #[test]
-fn older_server_gets_dedicated_connections_until_it_is_upgraded() {
+fn server_that_gives_another_answer_gets_no_stream() {
     play(async |rig| {
-        rig.is_older.set(true);
-        let sockets = [rig.connect(Traffic::Data).await, rig.connect(Traffic::Control).await];
-        assert!(sockets.iter().all(|socket| matches!(socket, AnySocket::Dedicated(_))));
-        rig.client.sleep(11 * SECOND).await;
-        assert_eq!(rig.connections.get(), 3);
-        rig.is_older.set(false);
-        assert!(matches!(rig.connect(Traffic::Data).await, AnySocket::Shared(_)));
+        rig.is_foreign.set(true);
+        let refused = connect_shared(&rig.client, address(), Traffic::Data, &greeting()).await;
+        assert_eq!((refused.err(), rig.connections.get()), (Some(SocketError::Unsupported), 1));
     });
 }
 
