@@ -15,7 +15,7 @@ use futures::channel::oneshot;
 
 /// Longest wait for the answer to a batch. The former leases then still have more than half a second.
 const TIMEOUT: Duration = Duration::from_millis(200);
-/// Time without batches after one that the node did not answer or understand.
+/// Time without batches after one that the node did not answer, or that failed.
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// Batchers by address. Links with TLS have their own, so that their sessions never travel in clear text.

@@ -37,8 +37,8 @@ impl TargetLink {
     /// Makes a call. Deadlines are the caller's.
     ///
     /// # Errors
-    /// [`CallError::Unreachable`]: the call may still take effect. [`CallError::Failed`]: the node's release
-    /// does not know the call.
+    /// [`CallError::Unreachable`]: the call may still take effect. [`CallError::Failed`]: the answer is not
+    /// valid.
     pub async fn call(&self, call: &ForwardCall) -> Result<ForwardAnswer, CallError> {
         let answer =
             self.controller.call(call.encode()).await.map_err(|error| unreachable_at(self.address, error))?;

@@ -57,13 +57,8 @@ impl Copies<'_> {
         [&self.own].into_iter().chain(self.others.iter().map(|(_, digest)| digest))
     }
 
-    fn are_hashed(&self) -> bool {
-        self.all().all(|copy| !copy.hashes.is_empty())
-    }
-
-    /// True also if they cannot be compared.
     fn have_equal_hashes(&self) -> bool {
-        !self.are_hashed() || self.all().all(|copy| copy.hashes == self.own.hashes)
+        self.all().all(|copy| copy.hashes == self.own.hashes)
     }
 }
 
@@ -150,10 +145,10 @@ impl LocalScrub {
     /// Judges each page from the byte `start` on. The copies must have equal hashes, or one for each page.
     async fn repair(&self, start: u64, copies: &Copies<'_>) -> Result<Scrubbed, CallError> {
         let (mut scrubbed, mut adopted) = (Scrubbed::default(), Vec::new());
-        let (all, are_hashed) = (Vec::from_iter(copies.all()), copies.are_hashed());
+        let all = Vec::from_iter(copies.all());
         for (nth, own) in copies.own.checks.iter().copied().enumerate() {
             let checks: Vec<_> = all.iter().map(|copy| copy.checks[nth]).collect();
-            let hash = |index: usize| all[index].hashes_of(nth..nth + 1).filter(|_| are_hashed);
+            let hash = |index: usize| all[index].hashes_of(nth..nth + 1);
             let verdict = judge(&checks);
             adopted.push(verdict.adoption(own));
             let Some(winner) = winning_copy(&checks, hash) else {
@@ -198,10 +193,14 @@ impl LocalScrub {
             false => self.verifier.digest(range.clone()).await,
         };
         let (own, mut others) = (own.map_err(refusal)?, Vec::new());
-        let answers = join_all(asked.iter().map(|holder| self.digest_of(holder, range.clone()))).await;
+        let call = Call::Scrub(ScrubCall::Digest(range));
+        let calls = asked.iter().map(|holder| self.with_timeout(holder.link.call(call.clone())));
+        let answers = join_all(calls).await;
         for (holder, answer) in asked.into_iter().zip(answers) {
             match answer {
-                Ok(Reply::Digest(digest)) if digest.checks.len() == own.checks.len() => {
+                Ok(Reply::Digest(digest))
+                    if (digest.checks.len(), digest.hashes.len()) == (own.checks.len(), own.hashes.len()) =>
+                {
                     others.push((holder, digest));
                 }
                 Ok(_) => return Err(wrong_reply()),
@@ -211,18 +210,6 @@ impl LocalScrub {
             }
         }
         Ok(Copies { own, others })
-    }
-
-    /// Asks a holder for its digest. An older release gives only the states of its pages.
-    async fn digest_of(&self, holder: &Source, range: Range<u64>) -> Result<Reply, CallError> {
-        let call = |call| self.with_timeout(holder.link.call(Call::Scrub(call)));
-        match call(ScrubCall::Digest(range.clone())).await {
-            Err(CallError::Failed(_)) => match call(ScrubCall::Verify(range)).await? {
-                Reply::Checks(checks) => Ok(Reply::Digest(checks.into())),
-                _ => Err(wrong_reply()),
-            },
-            answer => answer,
-        }
     }
 
     /// Reads a page of a holder.

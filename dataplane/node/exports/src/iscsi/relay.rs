@@ -115,8 +115,6 @@ impl Route {
                         _ => return handle.sleep_until(expiry).await,
                     }
                 }
-                // The target has an older release.
-                Some(Err(CallError::Failed(_))) => break,
                 _ => {}
             }
             attempt += 1;

@@ -105,7 +105,7 @@ impl ForwardAnswer {
     /// Decodes an answer.
     ///
     /// # Errors
-    /// The bytes are not a valid answer, as from a release that does not know the call.
+    /// The bytes are not a valid answer.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader(bytes);
         reader.version(MESSAGE_VERSION)?;

@@ -19,7 +19,6 @@ struct Node(Mutex<State>);
 struct State {
     fenced: Option<u64>,
     stalled: Option<u64>,
-    is_older: bool,
     /// Number of leases in each call so far.
     calls: Vec<usize>,
     held: Vec<Answered>,
@@ -35,8 +34,6 @@ impl CallHandler for Node {
         state.calls.push(mirrors.len());
         let answer = if mirrors[0] == state.stalled {
             return state.held.push(answered);
-        } else if state.is_older && mirrors.len() > 1 {
-            Err(CallError::Failed("invalid kind".into()))
         } else if mirrors.contains(&state.fenced) {
             Err(CallError::NoSession)
         } else {
@@ -109,17 +106,8 @@ fn a_stalled_link_costs_no_other_its_lease() {
         let rig = Rig::new(scene, 3, State { stalled: Some(0), ..State::default() }).await;
         assert_eq!(rig.round().await, (vec![0], vec![1, 1, 1, 3]));
         assert_eq!(rig.round().await, (vec![0], vec![1, 1, 1]));
-    });
-}
-
-#[test]
-fn an_older_node_is_asked_link_by_link() {
-    play(async |scene| {
-        let rig = Rig::new(scene, 2, State { is_older: true, ..State::default() }).await;
-        assert_eq!(rig.round().await, (vec![], vec![1, 1, 2]));
-        assert_eq!(rig.round().await, (vec![], vec![1, 1]));
-        rig.node.0.lock().unwrap().is_older = false;
+        rig.node.0.lock().unwrap().stalled = None;
         rig.scene.handle.sleep(5 * SECOND).await;
-        assert_eq!(rig.round().await, (vec![], vec![2]));
+        assert_eq!(rig.round().await, (vec![], vec![3]));
     });
 }

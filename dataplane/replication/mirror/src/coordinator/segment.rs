@@ -1,6 +1,6 @@
 //! One segment of a [pass](super::copy). Replicas are compared by hashes, and only differing pages move.
 //!
-//! A replica that gives no hashes, for a bad block or because its release is older, is taken to differ.
+//! A replica that gives no hashes, because it has a bad block, is taken to differ.
 
 use std::rc::Rc;
 

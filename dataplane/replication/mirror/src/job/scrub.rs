@@ -172,15 +172,12 @@ impl Job {
         Checks { span, replicas: digests(span, answers.unwrap_or_default()).flatten().collect() }
     }
 
-    /// Same as [`Self::verify`], with hashes if there are replicas to compare. An older release has none.
+    /// Same as [`Self::verify`], with hashes if there are replicas to compare.
     async fn digest(&self, mask: ReplicaMask, span: Span) -> Result<Checks, CallError> {
-        if mask.count_ones() > 1 {
-            match self.examine(mask, span, ScrubCall::Digest).await {
-                Err(CallError::Failed(_)) => {}
-                found => return found,
-            }
+        match mask.count_ones() {
+            0 | 1 => self.verify(mask, span).await,
+            _ => self.examine(mask, span, ScrubCall::Digest).await,
         }
-        self.verify(mask, span).await
     }
 
     async fn examine(

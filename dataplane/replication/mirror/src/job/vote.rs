@@ -199,7 +199,7 @@ impl Job {
             .then(|| winner(&copies, contents, nth).map_or(Vote::Conflict(voters), Vote::Winner))
     }
 
-    /// Lists the pages that fail their stored checksums, each with its replica. An older release lists none.
+    /// Lists the pages that fail their stored checksums, each with its replica. Release 0.3.0 lists none.
     async fn mismatches(&self, mask: ReplicaMask, span: Span) -> Result<Vec<(usize, Span)>, IoError> {
         let mut pages = Vec::new();
         if mask == 0 {

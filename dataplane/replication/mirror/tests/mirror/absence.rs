@@ -53,19 +53,9 @@ fn a_replica_gets_only_what_it_has_missed_or_lost_from_its_cache() {
 }
 
 #[test]
-fn an_older_release_gets_whole_chunks() {
-    thick(async |rig| {
-        rig.replica(3).is_old = true;
-        rig.drop_member(3).await;
-        scatter(&rig, 1).await;
-        assert_eq!(repair(&rig).await, (WRITES * CHUNK, 0));
-    });
-}
-
-#[test]
 fn missed_chunks_outlive_planned_moves() {
     thick(async |rig| {
-        rig.replica(1).is_old = true;
+        rig.replica(1).fails_hints = true;
         rig.drop_member(3).await;
         for byte in 1..=2 {
             scatter(&rig, byte).await;
@@ -147,10 +137,10 @@ fn a_replica_that_could_not_flush_while_read_only_gets_its_cached_writes_again()
 }
 
 #[test]
-fn a_hung_disk_does_not_hold_a_resync_with_older_releases() {
+fn a_hung_disk_does_not_hold_a_resync_in_which_no_other_replica_gives_hashes() {
     serving(async |rig| {
         rig.write(0..1, 1).await;
-        (2..=3).for_each(|id| rig.replica(id).is_old = true);
+        (2..=3).for_each(|id| rig.replica(id).fails_to_hash = true);
         rig.replica(1).fault = Some(Fault::HungDisk);
         rig.take_over().await;
         rig.settle().await;

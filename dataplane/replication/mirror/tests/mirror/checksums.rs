@@ -91,7 +91,7 @@ fn unverified_data_of_a_clean_region_is_not_served_without_a_comparison() {
 fn only_a_write_that_waits_for_its_mark_is_announced_and_it_needs_no_answer() {
     serving(async |rig| {
         enable(&rig);
-        rig.replica(2).is_old = true;
+        rig.replica(2).fails_hints = true;
         for lba in [3, 4, REGION] {
             rig.replica(3).fault = (lba == REGION).then_some(Fault::SlowScrubs);
             assert!(rig.time(rig.write(lba..lba + 1, 1)).await < SECOND / 100);
@@ -343,9 +343,9 @@ fn a_scrub_finds_a_stale_page_that_has_the_right_checksum() {
         rig.settle().await;
         let scrub = async || scrubber.scrub(0..64 * PAGE).await.unwrap();
         rig.replica(1).blocks.insert(41, 129);
-        rig.replica(3).is_old = true;
-        assert_eq!(scrub().await, Scrubbed::default());
-        rig.replica(3).is_old = false;
+        rig.replica(3).fails_to_verify = true;
+        assert!(matches!(scrubber.scrub(0..64 * PAGE).await, Err(CallError::Failed(_))));
+        rig.replica(3).fails_to_verify = false;
         assert_eq!(scrub().await, Scrubbed { repaired: 1, ..Scrubbed::default() });
         assert_eq!(rig.replica(1).blocks[&41], 1);
 

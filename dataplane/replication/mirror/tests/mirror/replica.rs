@@ -70,8 +70,9 @@ pub(crate) struct State {
     /// Blocks that were hashed.
     pub(crate) hashed: u64,
     pub(crate) handover: Vec<HandoverPart>,
-    /// True for a release that knows neither hashes nor handovers.
-    pub(crate) is_old: bool,
+    /// True if the calls fail that are only of help: handovers and hints.
+    pub(crate) fails_hints: bool,
+    pub(crate) fails_to_hash: bool,
     pub(crate) fails_to_verify: bool,
     pub(crate) is_read_only: bool,
     /// Block that reads as an extent block of ext4.
@@ -116,16 +117,12 @@ impl State {
     fn answer(&mut self, session: Session, call: Call) -> Result<Reply, CallError> {
         match (call, self.session) {
             _ if self.fault == Some(Fault::Dead) => return Err(CallError::Unreachable("dead".into())),
-            (
-                Call::Hashes(_)
-                | Call::HandOver(_)
-                | Call::Inherit(_)
-                | Call::Scrub(ScrubCall::Digest(_) | ScrubCall::Prepare(_)),
-                _,
-            ) if self.is_old => {
-                return Err(CallError::Failed("unknown kind".into()));
+            (Call::HandOver(_) | Call::Inherit(_) | Call::Scrub(ScrubCall::Prepare(_)), _)
+                if self.fails_hints =>
+            {
+                return Err(CallError::Failed("no memory".into()));
             }
-            (Call::Scrub(ScrubCall::Verify(_)), _) if self.fails_to_verify => {
+            (Call::Scrub(ScrubCall::Verify(_) | ScrubCall::Digest(_)), _) if self.fails_to_verify => {
                 return Err(CallError::Failed("no memory for the table".into()));
             }
             (Call::HandOver(part), _) => self.handover.push(part),
@@ -229,7 +226,7 @@ impl State {
     }
 
     fn hashes(&mut self, blocks: Range<u64>) -> Result<Reply, CallError> {
-        if self.unreadable.range(blocks.clone()).next().is_some() {
+        if self.fails_to_hash || self.unreadable.range(blocks.clone()).next().is_some() {
             return Err(CallError::Failed("bad block".into()));
         }
         self.hashed += blocks.end - blocks.start;
