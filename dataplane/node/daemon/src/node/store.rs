@@ -5,6 +5,7 @@
 //! second daemon out of the same directory. docs/internals/desired-state.md has the formats.
 
 mod delta;
+mod former;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -23,11 +24,7 @@ use self::delta::Base;
 use crate::disks::claims;
 use crate::reactors::cores::WantedCores;
 
-const DESIRED_MAGIC: &[u8; 8] = b"BSLTDES1";
-const REPLICATED_MAGIC: &[u8; 8] = b"BSLTDES2";
-const SECURED_MAGIC: &[u8; 8] = b"BSLTDES3";
-const PROOFS_MAGIC: &[u8; 8] = b"BSLTDES4";
-const CACHED_MAGIC: &[u8; 8] = b"BSLTDES6";
+const DESIRED_MAGIC: &[u8; 8] = b"BSLTDES6";
 const OWNER_ONLY: u32 = 0o600;
 const DESIRED_HEADER_BYTES: usize = 16;
 /// A longer file is not one of ours: a node has at most some thousands of volumes of some hundred bytes each.
@@ -241,7 +238,7 @@ fn write_identity(directory: &Path, identity: &Identity) -> Result<(), StoreErro
 }
 
 fn encode(desired: &DesiredNode) -> io::Result<Vec<u8>> {
-    frame(magic(desired), desired)
+    frame(DESIRED_MAGIC, desired)
 }
 
 fn frame(magic: &[u8; 8], content: &impl Serialize) -> io::Result<Vec<u8>> {
@@ -255,36 +252,16 @@ fn frame(magic: &[u8; 8], content: &impl Serialize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Magic number that keeps a state from the releases which would misread it.
-fn magic(desired: &DesiredNode) -> &'static [u8; 8] {
-    let replicated = || desired.volumes.iter().filter_map(|volume| volume.replication.as_ref());
-    let is_encrypted = desired.volumes.iter().any(|volume| volume.key.is_some());
-    let mut hosts = desired.volumes.iter().map(|volume| &volume.attached);
-    if desired.pools.iter().any(|pool| pool.cache.is_some() || !pool.former_cache.is_empty()) {
-        CACHED_MAGIC
-    } else if hosts.any(|hosts| !hosts.logins.is_empty() || !hosts.secrets.is_empty())
-        || desired.sockets.iter().any(|socket| socket.key.is_some())
-    {
-        PROOFS_MAGIC
-    } else if is_encrypted || replicated().any(|replication| replication.authenticated) {
-        SECURED_MAGIC
-    } else if replicated().next().is_some() || desired.tombstones.iter().any(|gone| gone.replica.is_some()) {
-        REPLICATED_MAGIC
-    } else {
-        DESIRED_MAGIC
-    }
-}
-
 fn decode(bytes: &[u8]) -> Result<DesiredNode, &'static str> {
-    unframe(&[DESIRED_MAGIC, REPLICATED_MAGIC, SECURED_MAGIC, PROOFS_MAGIC, CACHED_MAGIC], bytes)
+    unframe(former::magic_of(bytes).unwrap_or(DESIRED_MAGIC), bytes)
 }
 
-fn unframe<T: DeserializeOwned>(magics: &[&[u8; 8]], bytes: &[u8]) -> Result<T, &'static str> {
+fn unframe<T: DeserializeOwned>(magic: &[u8], bytes: &[u8]) -> Result<T, &'static str> {
     let Some((header, body)) = bytes.split_at_checked(DESIRED_HEADER_BYTES) else {
         return Err("it is shorter than its header");
     };
     let (fields, stored) = header.split_at(DESIRED_HEADER_BYTES - 4);
-    if !magics.iter().any(|magic| fields.starts_with(*magic)) {
+    if !fields.starts_with(magic) {
         return Err("it has no magic number");
     }
     if checksum(fields, body).to_le_bytes() != stored {

@@ -7,7 +7,7 @@ use basalt_desired::{Delta, DesiredNode, DesiredVolume};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{SECURED_MAGIC, frame, magic, unframe};
+use super::{frame, unframe};
 
 pub(super) const FILE: &str = "desired-delta";
 pub(super) const BASE_MAGIC: &[u8; 8] = b"BSLTDES5";
@@ -30,11 +30,9 @@ struct StoredDelta {
 }
 
 impl Base {
-    /// Returns `None` for a small state, and for one that release 0.1.0 must be able to read after a
-    /// rollback.
+    /// Returns `None` for a small state.
     pub(super) fn of(state: &DesiredNode) -> Option<Self> {
-        (state.volumes.len() >= VOLUMES_MIN && magic(state) >= SECURED_MAGIC)
-            .then(|| Self { id: Uuid::new_v4(), state: state.clone() })
+        (state.volumes.len() >= VOLUMES_MIN).then(|| Self { id: Uuid::new_v4(), state: state.clone() })
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
@@ -66,8 +64,8 @@ impl Base {
 /// Decodes the newest state from the bytes of both files.
 pub(super) fn decode(base: &[u8], delta: Option<&[u8]>) -> Result<DesiredNode, &'static str> {
     const DAMAGED: &str = "the file desired-delta beside it is not valid";
-    let Base { id, state } = unframe(&[BASE_MAGIC], base)?;
-    match delta.map(|bytes| unframe(&[DELTA_MAGIC], bytes)).transpose().map_err(|_| DAMAGED)? {
+    let Base { id, state } = unframe(BASE_MAGIC, base)?;
+    match delta.map(|bytes| unframe(DELTA_MAGIC, bytes)).transpose().map_err(|_| DAMAGED)? {
         Some(StoredDelta { base, delta }) if base == id => delta.apply(Some(&state)).ok_or(DAMAGED),
         _ => Ok(state),
     }
@@ -116,12 +114,8 @@ mod tests {
     }
 
     #[test]
-    fn no_delta_prevents_a_rollback_or_keeps_a_secret() {
-        let (old, secret) = (
-            include_bytes!("../../../tests/golden/desired-3"),
-            include_bytes!("../../../tests/golden/desired-13-logins"),
-        );
-        assert_eq!(save_all([state(old, 0..100), state(old, 0..101)]), [false; 2]);
+    fn no_delta_keeps_a_secret() {
+        let secret = include_bytes!("../../../tests/golden/desired-13-logins");
         assert_eq!(
             save_all([0..100, 0..101, 1..101].map(|numbers| state(secret, numbers))),
             [false, true, false]

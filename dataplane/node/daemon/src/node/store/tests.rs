@@ -160,57 +160,45 @@ fn files_of_earlier_releases_open() {
 }
 
 #[test]
-fn only_a_state_with_replicas_is_closed_to_earlier_releases() {
-    assert!(encode(&full()).unwrap().starts_with(b"BSLTDES1"));
-    let golden = include_bytes!("../../../tests/golden/desired-3");
-    let replicated = decode(golden).unwrap();
-    assert_eq!(replicated.volumes[0].replication.as_ref().unwrap().key.0, [0xcd; 16]);
-    let encoded = encode(&replicated).unwrap();
-    assert!(encoded.starts_with(b"BSLTDES2"));
-    assert_eq!(decode(&encoded), Ok(replicated));
+fn a_state_is_written_under_a_magic_number_that_release_0_3_reads() {
+    assert!(encode(&full()).unwrap().starts_with(b"BSLTDES6"));
 }
 
 #[test]
-fn a_state_with_authenticated_links_is_closed_to_releases_that_would_send_the_key() {
+fn a_link_key_that_has_travelled_stays_marked_as_such() {
     let mut state = decode(include_bytes!("../../../tests/golden/desired-3")).unwrap();
+    assert_eq!(decode(&encode(&state).unwrap()).as_ref(), Ok(&state));
     let replication = state.volumes[0].replication.as_mut().unwrap();
-    assert!(!replication.authenticated);
+    assert_eq!((replication.key.0, replication.authenticated), ([0xcd; 16], false));
     replication.authenticated = true;
-    assert!(encode(&state).unwrap().starts_with(b"BSLTDES3"));
     assert!(!format!("{state:?}").contains("205"), "the key is shown");
+    assert_eq!(decode(&encode(&state).unwrap()).as_ref(), Ok(&state));
     assert_eq!(decode(include_bytes!("../../../tests/golden/desired-12-links")), Ok(state));
 }
 
 #[test]
-fn a_state_with_an_encrypted_volume_is_closed_to_releases_that_would_serve_ciphertext() {
+fn a_wrapped_key_is_stored() {
     let mut state = full();
     let (id, check) = (basalt_ids::KeyId::from_random(1), basalt_ids::KeyCheck([7; 16]));
     state.volumes[0].key = Some(basalt_ids::WrappedKey { id, check, version: 1, wrap: "secret:1".into() });
-    let encoded = encode(&state).unwrap();
-    assert!(encoded.starts_with(b"BSLTDES3"));
-    assert_eq!(decode(&encoded), Ok(state));
+    assert_eq!(decode(&encode(&state).unwrap()), Ok(state));
 }
 
 #[test]
-fn a_state_with_secrets_is_closed_to_releases_that_would_admit_hosts_by_name() {
+fn the_secrets_of_hosts_are_stored() {
     let state = decode(include_bytes!("../../../tests/golden/desired-13-logins")).unwrap();
     let hosts = &state.volumes[0].attached;
     assert_eq!(hosts.secrets["db-1"].files["chap"], "user\ntwelve bytes");
     assert_eq!(hosts.logins["nqn.a"].keys, [basalt_desired::LoginKey([0xab; 16])]);
-    let encoded = encode(&state).unwrap();
-    assert!(encoded.starts_with(b"BSLTDES4"));
-    assert_eq!(decode(&encoded), Ok(state));
+    assert_eq!(decode(&encode(&state).unwrap()), Ok(state));
 }
 
 #[test]
-fn a_state_with_a_cache_is_closed_to_releases_that_would_bypass_it() {
-    let mut state = decode(include_bytes!("../../../tests/golden/desired-15-cache")).unwrap();
-    assert!(state.volumes[0].policy.uncached);
-    assert_eq!(decode(&encode(&state).unwrap()).as_ref(), Ok(&state));
-    assert_eq!(state.pools[0].cache.take().unwrap().mode, basalt_desired::CacheMode::WriteBack);
-    assert!(encode(&state).unwrap().starts_with(b"BSLTDES6"), "a former cache may be dirty");
-    state.pools[0].former_cache.clear();
-    assert!(!encode(&state).unwrap().starts_with(b"BSLTDES6"));
+fn present_and_former_caches_are_stored() {
+    let state = decode(include_bytes!("../../../tests/golden/desired-15-cache")).unwrap();
+    assert!(state.volumes[0].policy.uncached && !state.pools[0].former_cache.is_empty());
+    assert_eq!(state.pools[0].cache.as_ref().unwrap().mode, basalt_desired::CacheMode::WriteBack);
+    assert_eq!(decode(&encode(&state).unwrap()), Ok(state));
 }
 
 #[test]
