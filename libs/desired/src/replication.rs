@@ -30,7 +30,7 @@ pub struct DesiredReplication {
     pub served_size: u64,
     /// Secret of the links. Replicas admit no peer without it, and no API shows it.
     pub key: LinkKey,
-    /// True if links prove the key and never send it. Otherwise it is their host identifier.
+    /// False for a key that a release before 0.3.0 may have sent in clear text. Such a key opens no link.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub authenticated: bool,
     /// Limit of this volume's rebuilds in bytes per second.

@@ -65,7 +65,7 @@ impl Association {
     }
 }
 
-/// Omits the host identifier, which may be the volume's key.
+/// Omits the host's secrets.
 impl fmt::Debug for Association {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.facts.subsystem, self.options.address)

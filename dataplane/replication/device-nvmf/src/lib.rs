@@ -20,6 +20,6 @@ mod transfer;
 pub use handshakes::is_queued;
 pub use link::{RemoteReplica, dial};
 pub use multipath::MultipathVolume;
-pub use names::{host_nqn, replica_nqn};
+pub use names::replica_nqn;
 pub use secret::LinkSecret;
 pub use target_link::TargetLink;

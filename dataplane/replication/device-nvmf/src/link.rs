@@ -64,8 +64,8 @@ impl RemoteReplica {
 
 /// Connects to a replica for one session, at the first address that answers. Dropping the link closes it.
 ///
-/// A node that does not export the replica, or lacks an authenticated key, gives [`CallError::NotReady`]. Any
-/// other failure gives [`CallError::Unreachable`].
+/// A node that does not export the replica, or lacks the key, gives [`CallError::NotReady`]. Any other
+/// failure gives [`CallError::Unreachable`].
 #[must_use]
 pub fn dial(
     handle: &Handle,
@@ -240,8 +240,8 @@ impl Admin {
     }
 }
 
-/// Error of a dial. The name of an authenticated host is derived from its key, so a node that has yet to get
-/// the key does not know the name.
+/// Error of a dial. The name of a host is derived from its key, so a node that has yet to get the key
+/// does not know the name.
 fn refusal_of(options: &TcpHostOptions, error: &BringupError) -> CallError {
     let is_early = match error {
         BringupError::Connect(refusal) => {

@@ -13,14 +13,8 @@ pub fn replica_nqn(volume: VolumeId, replica: ReplicaId) -> Nqn {
     nqn(&format!("nqn.2026-01.storage.basalt:replica:{volume}:{replica}"))
 }
 
-/// Host NQN of all mirrors with a clear-text key. The host identifier tells which volume a mirror belongs to.
-#[must_use]
-pub fn host_nqn() -> Nqn {
-    nqn(LINK_HOST_PREFIX.trim_end_matches(':'))
-}
-
 /// Host NQN of a mirror whose identifier is derived from its key.
-pub(crate) fn keyed_host_nqn(id: HostId) -> Nqn {
+pub(crate) fn host_nqn(id: HostId) -> Nqn {
     nqn(&format!("{LINK_HOST_PREFIX}{:032x}", u128::from_be_bytes(id.0)))
 }
 
@@ -34,8 +28,7 @@ mod tests {
 
     #[test]
     fn mirrors_have_the_names_that_other_versions_admit() {
-        assert_eq!(host_nqn().as_str(), "nqn.2026-01.storage.basalt:mirror");
         let keyed = format!("nqn.2026-01.storage.basalt:mirror:{}", "0a".repeat(16));
-        assert_eq!(keyed_host_nqn(HostId([10; 16])).as_str(), keyed);
+        assert_eq!(host_nqn(HostId([10; 16])).as_str(), keyed);
     }
 }

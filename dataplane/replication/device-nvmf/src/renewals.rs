@@ -18,7 +18,8 @@ const TIMEOUT: Duration = Duration::from_millis(200);
 /// Time without batches after one that the node did not answer, or that failed.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Batchers by address. Links with TLS have their own, so that their sessions never travel in clear text.
+/// Batchers by address. Links over RDMA have their own, so that no session of a link with TLS travels
+/// unencrypted.
 type Batchers = RefCell<BTreeMap<(SocketAddr, bool), Weak<Batcher>>>;
 
 /// Collector of the renewals to one node.

@@ -34,7 +34,7 @@ pub(super) fn storm(_: &Effort) -> Result<Vec<Line>> {
     // Both ends of all connections are in this process.
     let most = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;
-    let mut volume = Volume::with(3, Setup { authenticated: true, ..Setup::new(SMALL_BYTES) })?;
+    let mut volume = Volume::with(3, Setup::new(SMALL_BYTES))?;
     let secrets: Vec<_> = (0..HOSTS).map(secret).collect();
     volume.admit(secrets.iter().map(|secret| (secret.host.clone(), secret.clone())).collect())?;
     let hosts = (0..).zip(&secrets).map(|(number, secret)| options(&volume, number, secret));

@@ -38,8 +38,6 @@ pub(crate) struct Setup {
     pub(crate) filled_bytes: u64,
     /// Time that a disk takes for a request.
     pub(crate) delay: Option<Duration>,
-    /// True if the links use TLS.
-    pub(crate) authenticated: bool,
     /// Core to which all nodes are pinned.
     pub(crate) core: Option<usize>,
     pub(crate) polling: Polling,
@@ -51,15 +49,7 @@ impl Setup {
     /// Full volume on nodes that do not spin, so that all of their CPU time is work.
     pub(crate) fn new(bytes: u64) -> Self {
         let polling = Polling::Adaptive { spin: Duration::ZERO };
-        Self {
-            bytes,
-            filled_bytes: bytes,
-            delay: None,
-            authenticated: false,
-            core: None,
-            polling,
-            checksum_memory: None,
-        }
+        Self { bytes, filled_bytes: bytes, delay: None, core: None, polling, checksum_memory: None }
     }
 
     fn ram_disk(&self) -> Result<Arc<dyn BlockDevice>> {
@@ -100,16 +90,15 @@ impl Volume {
 
     /// The same with a replica on each of these disks.
     pub(crate) fn on(disks: Vec<Arc<dyn BlockDevice>>, setup: Setup) -> Result<Self> {
-        let Setup { bytes, authenticated, .. } = setup;
         let order = DesiredReplication {
             local: ReplicaId(1),
             target: None,
             set_version: SetVersion(1),
             replicas: Vec::new(),
             block_size: Some(512),
-            served_size: bytes,
+            served_size: setup.bytes,
             key: basalt_desired::LinkKey([1; 16]),
-            authenticated,
+            authenticated: true,
             rebuild_bandwidth: None,
             snapshots_to_take: Vec::new(),
             snapshots: Vec::new(),

@@ -65,8 +65,9 @@ impl<'a> Source<'a> {
         };
         let mut undialled = Vec::new();
         if let Some(spec) = ReplicaSpec::of(&copy.spec.borrow()).filter(|spec| spec.source().is_some()) {
-            let others = spec.in_sync().filter(|holder| holder.id != spec.local.id);
-            undialled.extend(others.map(|holder| spec.remote(holder, &copy.shared.node.exports)));
+            for holder in spec.in_sync().filter(|holder| holder.id != spec.local.id) {
+                undialled.push(spec.remote(holder, &copy.shared.node.exports).ok_or(CallError::NotReady)?);
+            }
         }
         Ok(Self { copy, steps, failures, undialled, links: Vec::new() })
     }

@@ -45,11 +45,11 @@ impl Dialer for NodeDialer {
         if replica == spec.local.id {
             return Box::pin(ready(local_link(&replicas, volume.id, replica, session)));
         }
-        let Some(peer) = spec.replication.replicas.iter().find(|peer| peer.id == replica) else {
+        let peer = spec.replication.replicas.iter().find(|peer| peer.id == replica);
+        let Some(mut remote) = peer.and_then(|peer| spec.remote(peer, &exports)) else {
             return Box::pin(ready(Err(CallError::NotReady)));
         };
         let (handle, links) = (self.handle.clone(), Rc::clone(&self.links));
-        let mut remote = spec.remote(peer, &exports);
         links.borrow_mut().retain(|(_, made)| handle.now().since(*made) < FLAP_WINDOW);
         if links.borrow().iter().filter(|(to, _)| *to == replica).count() >= FLAPS_MAX {
             remote.faster.clear();

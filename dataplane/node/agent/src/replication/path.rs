@@ -147,7 +147,8 @@ impl Path {
         }
         let Stage::Open(open) = &mut self.stage else { return Ok(()) };
         let incomplete_stack = open.export(context, spec)?;
-        if idle && spec.volume.is_target() && self.used < Some(spec.volume.epoch) {
+        // A mirror without links would ask to drop all other replicas.
+        if idle && spec.volume.is_target() && spec.secret().is_some() && self.used < Some(spec.volume.epoch) {
             self.used = Some(spec.volume.epoch);
             let dialer = NodeDialer {
                 handle: context.node.handle.clone(),
@@ -348,7 +349,7 @@ impl Target {
     }
 
     fn must_stop(&self, spec: ReplicaSpec<'_>) -> bool {
-        !self.is_desired(spec) || self.mirror.phase() == MirrorPhase::NeedsEpoch
+        !self.is_desired(spec) || spec.secret().is_none() || self.mirror.phase() == MirrorPhase::NeedsEpoch
     }
 
     fn update(&mut self, spec: ReplicaSpec<'_>) {

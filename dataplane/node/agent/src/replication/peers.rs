@@ -47,7 +47,7 @@ pub(super) fn path_of(
             .map(|other| PeerPath { slot: other.slot, is_target: is_target(other) })
             .collect(),
         epoch: spec.volume.epoch,
-        target: known.find(|other| is_target(other)).map(|target| spec.remote(target, exports)),
+        target: known.find(|other| is_target(other)).and_then(|target| spec.remote(target, exports)),
         mirror: Arc::clone(device),
     }
 }

@@ -227,8 +227,15 @@ impl Replicas {
         Ok(Some(Provisioned { size: device.info().bytes(), unapplied }))
     }
 
+    /// Exports a replica to its peers. A missing secret is no problem of the replica, which stays healthy.
     fn export(&self, spec: ReplicaSpec<'_>, responder: Rc<dyn Responder>) -> Result<(), Problem> {
-        self.node.exports.export_replica(spec.volume.id, spec.local.id, spec.secret(), responder)
+        let (volume, exports) = (spec.volume.id, &self.node.exports);
+        let Some(secret) = spec.secret() else {
+            tracing::warn!(%volume, "a replica has no links until the control plane replaces their key");
+            exports.withdraw_replica(volume);
+            return Ok(());
+        };
+        exports.export_replica(volume, spec.local.id, secret, responder)
     }
 
     /// Disconnects all peers from a replica, and stops its member.
@@ -301,7 +308,7 @@ async fn stored_set(
 fn other_replica(found: ReplicaId, desired: ReplicaId) -> Problem {
     let message = format!(
         "the pool holds replica {found}, but the desired state has replica {desired}; a control plane that was \
-         recovered from an older state learns of it from feature level 10 on"
+         recovered from an older state learns of it by itself"
     );
     Problem::new(Reason::VolumeConflict, message)
 }

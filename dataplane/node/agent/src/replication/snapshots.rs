@@ -148,24 +148,25 @@ impl SnapshotCopies {
                 && !holds(pool, spec)
                 && !self.node.jobs.is_busy(id)
                 && !self.awaits_base(pool, spec, desired)
+                && let Some(running) = self.start_copy(pool, spec, desired, failures)
             {
-                let running = self.start_copy(pool, spec, desired, failures);
                 self.running.borrow_mut().insert(id, running);
             }
         }
         next
     }
 
-    /// Starts a copy. Each attempt asks the next holder.
+    /// Starts a copy, unless the snapshot's links are closed. Each attempt asks the next holder.
     fn start_copy(
         self: &Rc<Self>,
         pool: &PoolClient,
         spec: ReplicaSpec<'_>,
         desired: &DesiredNode,
         failures: u32,
-    ) -> Rc<Running> {
+    ) -> Option<Rc<Running>> {
         let holders: Vec<&DesiredReplica> = spec.in_sync().collect();
         let holder = holders[failures as usize % holders.len()];
+        let (id, mut remote) = (spec.volume.id, spec.remote(holder, &self.node.exports)?);
         let mut bases =
             earlier(spec, desired).into_iter().rev().filter_map(|id| ReplicaSpec::find(desired, id));
         let base =
@@ -196,15 +197,15 @@ impl SnapshotCopies {
             bandwidth: spec.replication.rebuild_bandwidth,
             thick: desired.volumes.iter().any(|volume| Some(volume.id) == spec.source() && !volume.thin),
         };
-        let (id, mut remote) = (spec.volume.id, spec.remote(holder, &self.node.exports));
         // A fabric may accept connections and still lose data, so every other round over the holders is by
         // TCP.
         if (failures as usize / holders.len()) % 2 == 1 {
             remote.faster.clear();
         }
         let others = holders.iter().filter(|other| copy.checksums && other.id != holder.id);
-        let others: Vec<_> =
-            others.map(|other| (other.node.clone(), spec.remote(other, &self.node.exports))).collect();
+        let others: Vec<_> = others
+            .filter_map(|other| Some((other.node.clone(), spec.remote(other, &self.node.exports)?)))
+            .collect();
         drop(self.node.spawn(async move {
             let copied = attempt.run(remote, others, copy).await;
             attempt.running.cancel();
@@ -215,7 +216,7 @@ impl SnapshotCopies {
             }
             attempt.copies.copy_ended(id, copied, failures);
         }));
-        running
+        Some(running)
     }
 
     fn copy_ended(&self, id: VolumeId, copied: Result<(), Problem>, failures: u32) {

@@ -74,25 +74,21 @@ impl<'a> ReplicaSpec<'a> {
         self.replication.block_size.and_then(BlockSize::new)
     }
 
-    /// Secret of the links to and from this node.
-    pub(crate) fn secret(self) -> LinkSecret {
-        let key = self.replication.key.0;
-        if self.replication.authenticated {
-            LinkSecret::Authenticated(key)
-        } else {
-            LinkSecret::ClearText(key)
-        }
+    /// Secret of the links to and from this node. `None` for a key that a release before 0.3.0 has sent in
+    /// clear text: the links stay closed until the control plane has replaced it.
+    pub(crate) fn secret(self) -> Option<LinkSecret> {
+        self.replication.authenticated.then_some(LinkSecret(self.replication.key.0))
     }
 
-    /// Addresses and key of a replica on another node.
-    pub(crate) fn remote(self, replica: &DesiredReplica, exports: &Exports) -> RemoteReplica {
-        RemoteReplica {
+    /// Addresses and key of a replica on another node; `None` without a [secret](Self::secret).
+    pub(crate) fn remote(self, replica: &DesiredReplica, exports: &Exports) -> Option<RemoteReplica> {
+        Some(RemoteReplica {
             volume: self.volume.id,
             replica: replica.id,
-            secret: self.secret(),
+            secret: self.secret()?,
             addresses: replica.addresses.clone(),
             faster: exports.rdma_routes(&replica.rdma_addresses),
-        }
+        })
     }
 }
 

@@ -100,7 +100,7 @@ impl Replicas {
     }
 }
 
-/// Hosts of these secrets. Clear-text keys share one name, so only the last of them counts.
+/// Hosts of these secrets.
 fn hosts(nqn: &Nqn, secrets: &[LinkSecret]) -> Hosts {
     let (mut hosts, mut rules) = (Hosts::default(), BTreeMap::new());
     for host in secrets.iter().flat_map(|secret| secret.hosts(nqn)) {

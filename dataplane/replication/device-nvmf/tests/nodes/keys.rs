@@ -8,7 +8,9 @@ use std::time::Duration;
 use basalt_bdev::{AsyncChannel, BlockDevice};
 use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial, is_queued, replica_nqn};
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
-use basalt_nvmf_target::{Answer, Answered, CallHandler, ListenerAddress, Target, TargetOptions};
+use basalt_nvmf_target::{
+    AllowedHosts, Answer, Answered, CallHandler, ListenerAddress, Target, TargetOptions,
+};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{Handle, Reactor, ReactorOptions, Task};
@@ -33,17 +35,22 @@ pub(crate) fn replica(number: u16, address: SocketAddr) -> RemoteReplica {
     RemoteReplica {
         volume: VolumeId::from_random(number.into()),
         replica: ReplicaId(2),
-        secret: LinkSecret::Authenticated(u128::from(number).to_le_bytes()),
+        secret: LinkSecret(u128::from(number).to_le_bytes()),
         addresses: vec![address],
         faster: Vec::new(),
     }
 }
 
 pub(crate) fn export(target: &Target, replica: &RemoteReplica, device: Arc<dyn BlockDevice>) {
+    export_member(target, replica, Arc::new(Member(device)));
+}
+
+/// Exports a replica to the links that have its key.
+pub(crate) fn export_member(target: &Target, replica: &RemoteReplica, member: Arc<dyn CallHandler>) {
     let nqn = replica_nqn(replica.volume, replica.replica);
     let hosts = replica.secret.hosts(&nqn);
     let allowed = hosts.iter().map(|host| host.host.clone()).collect();
-    target.add_member_subsystem(config(nqn.clone(), 0), allowed, Arc::new(Member(device))).unwrap();
+    target.add_member_subsystem(config(nqn.clone(), 0), allowed, member).unwrap();
     for host in hosts {
         if let Some(keys) = host.tls {
             target.set_tls_keys(&nqn, &host.host, (*keys).clone()).unwrap();
@@ -65,12 +72,9 @@ fn a_node_without_the_key_is_not_ready_and_gets_no_link_in_clear_text() {
     play(async |scene| {
         let reach = async |replica| open(scene.handle.clone(), replica).await.err();
         let [first, second] = [1, 2].map(|number| replica(number, address(0)));
-        let in_clear = |replica: &RemoteReplica| {
-            let (LinkSecret::Authenticated(key) | LinkSecret::ClearText(key)) = replica.secret;
-            RemoteReplica { secret: LinkSecret::ClearText(key), ..replica.clone() }
-        };
-        // The target has no TLS key at all, and would take this key in clear text.
-        export(&scene.targets[0], &in_clear(&first), ram());
+        // The target has no TLS key at all, and would admit any host in clear text.
+        let keyless = config(replica_nqn(first.volume, first.replica), 0);
+        scene.targets[0].add_member_subsystem(keyless, AllowedHosts::Any, Arc::new(Member(ram()))).unwrap();
         assert_eq!(reach(first.clone()).await, Some(CallError::NotReady));
         export(&scene.targets[0], &second, ram());
         assert_eq!(reach(first.clone()).await, Some(CallError::NotReady));
@@ -78,7 +82,6 @@ fn a_node_without_the_key_is_not_ready_and_gets_no_link_in_clear_text() {
             reach(RemoteReplica { secret: first.secret, ..second.clone() }).await,
             Some(CallError::NotReady)
         );
-        assert!(matches!(reach(in_clear(&second)).await, Some(CallError::Unreachable(_))));
         assert_eq!(reach(second).await, None);
     });
 }

@@ -5,19 +5,19 @@ use std::sync::{Arc, Mutex};
 
 use basalt_bdev::{AsyncChannel, BlockCount, BlockDevice, IoError, Lba, OpenError, Request, conformance};
 use basalt_device_mem::{DelayDevice, Delays, Fault, FaultyDevice, OperationKind};
-use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial, host_nqn, replica_nqn};
+use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial, replica_nqn};
 use basalt_dma::{Buffer, Payload};
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
 use basalt_nvme_wire::Status;
 use basalt_nvmf_host::BringupError;
-use basalt_nvmf_target::{AllowedHosts, Answer, Answered, CallHandler, HostRule};
+use basalt_nvmf_target::{Answer, Answered, CallHandler};
 use basalt_nvmf_tcp::host::{Multipath, TcpHostOptions, connect_admin, discover, pattern};
-use basalt_nvmf_transport::HostId;
 use basalt_reactor::Handle;
 use basalt_reactor::sim::{Chance, LinkFaults};
 use basalt_replica_wire::{Call, CallError, Link, Reply, Session, decode_call, encode_answer};
 
-use crate::scene::{CONNECTIONS_MAX, SECOND, Scene, address, config, host_options, play, ram, write};
+use crate::keys::export_member;
+use crate::scene::{CONNECTIONS_MAX, SECOND, Scene, address, host_options, play, ram, write};
 
 const SESSION: Session = Session { epoch: Epoch { incarnation: 1, counter: 2 }, mirror: 3, number: 4 };
 const KEY: [u8; 16] = [9; 16];
@@ -46,19 +46,14 @@ fn replica() -> RemoteReplica {
         faster: Vec::new(),
         volume: VolumeId::from_bytes([7; 16]),
         replica: ReplicaId(2),
-        secret: LinkSecret::ClearText(KEY),
+        secret: LinkSecret(KEY),
         addresses: vec![address(0)],
     }
 }
 
 fn export(scene: &Scene, device: Arc<dyn BlockDevice>) -> Arc<Member> {
     let member = Arc::new(Member { device: Mutex::new(device), held: Mutex::default() });
-    let RemoteReplica { volume, replica, .. } = replica();
-    let allowed =
-        AllowedHosts::Only([(host_nqn(), HostRule { id: Some(HostId(KEY)), ..HostRule::default() })].into());
-    scene.targets[0]
-        .add_member_subsystem(config(replica_nqn(volume, replica), 0), allowed, member.clone())
-        .unwrap();
+    export_member(&scene.targets[0], &replica(), member.clone());
     member
 }
 
@@ -130,14 +125,13 @@ fn only_the_key_finds_a_member_and_a_silent_address_is_passed_over() {
         let reach = |replica| dial(&scene.handle, replica, SESSION);
         assert_eq!(reach(replica()).await.err(), Some(CallError::NotReady));
         export(&scene, ram());
-        for wrong in [
-            RemoteReplica { secret: LinkSecret::ClearText([8; 16]), ..replica() },
-            RemoteReplica { addresses: Vec::new(), ..replica() },
-        ] {
-            assert!(matches!(reach(wrong).await, Err(CallError::Unreachable(_))));
-        }
+        let wrong_key = RemoteReplica { secret: LinkSecret([8; 16]), ..replica() };
+        assert_eq!(reach(wrong_key).await.err(), Some(CallError::NotReady));
+        let nowhere = RemoteReplica { addresses: Vec::new(), ..replica() };
+        assert!(matches!(reach(nowhere).await, Err(CallError::Unreachable(_))));
         let mut options = host_options(9).at(&address(0).into());
-        options.host.host = host_nqn();
+        let [link_host, _] = LinkSecret(KEY).hosts(&replica_nqn(replica().volume, replica().replica));
+        options.host.host = link_host.host;
         assert_eq!(discover(&scene.handle, &options).await.unwrap(), []);
         scene.world.partition(scene.client, scene.nodes[1]);
         let link = scene

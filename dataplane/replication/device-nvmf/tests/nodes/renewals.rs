@@ -5,11 +5,12 @@ use std::sync::{Arc, Mutex};
 
 use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial, replica_nqn};
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
-use basalt_nvmf_target::{AllowedHosts, Answer, Answered, CallHandler};
+use basalt_nvmf_target::{Answer, Answered, CallHandler};
 use basalt_replica_wire::{Call, CallError, Link, Renewal, Reply, Session, decode_call, encode_answer};
 use futures::future::join_all;
 
-use crate::scene::{SECOND, Scene, address, config, play};
+use crate::keys::export_member;
+use crate::scene::{SECOND, Scene, address, play};
 
 #[derive(Default)]
 struct Node(Mutex<State>);
@@ -54,10 +55,9 @@ impl Rig {
         let (node, mut links) = (Arc::new(Node(Mutex::new(state))), Vec::new());
         for number in 0..count {
             let (volume, replica) = (VolumeId::from_bytes([number; 16]), ReplicaId(1));
-            let config = config(replica_nqn(volume, replica), 0);
-            scene.targets[0].add_member_subsystem(config, AllowedHosts::Any, node.clone()).unwrap();
-            let (secret, addresses) = (LinkSecret::ClearText([9; 16]), vec![address(0)]);
+            let (secret, addresses) = (LinkSecret([number; 16]), vec![address(0)]);
             let remote = RemoteReplica { volume, replica, secret, addresses, faster: Vec::new() };
+            export_member(&scene.targets[0], &remote, node.clone());
             let session =
                 Session { epoch: Epoch { incarnation: 1, counter: 1 }, mirror: number.into(), number: 1 };
             links.push(dial(&scene.handle, remote, session).await.unwrap());

@@ -165,7 +165,7 @@ fn the_target_runs_no_command_of_another_epoch_or_with_an_old_ticket() {
         let target = RemoteReplica {
             volume: volume_id(1),
             replica: ReplicaId(1),
-            secret: basalt_device_nvmf::LinkSecret::Authenticated(key.0),
+            secret: basalt_device_nvmf::LinkSecret(key.0),
             addresses: vec![],
             faster: vec![],
         };
