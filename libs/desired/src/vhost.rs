@@ -35,7 +35,7 @@ pub struct DesiredSocket {
     pub read_only: bool,
     /// Identity with which the node connects. The volume's desired state lists it among the attached hosts.
     pub host: AttachedHost,
-    /// Key that the node proves by DH-HMAC-CHAP; `None` for a socket from below feature level 13.
+    /// Key that the node proves by DH-HMAC-CHAP; `None` for a socket that a release before 0.3.0 has made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<LoginKey>,
     /// Nodes with a path to the volume, ascending by name; this one may be among them.

@@ -59,5 +59,5 @@ pub const CLUSTER_ID_HEADER: &str = "basalt-cluster-id";
 
 /// Protocol version of the node session that this build speaks at most.
 pub const NODE_PROTOCOL_VERSION_MAX: u32 = 18;
-/// Protocol version of the node session that this build speaks at least.
-pub const NODE_PROTOCOL_VERSION_MIN: u32 = 1;
+/// Protocol version of the node session that this build speaks at least: that of release 0.3.0.
+pub const NODE_PROTOCOL_VERSION_MIN: u32 = 17;

@@ -87,7 +87,7 @@ pub struct Welcome {
 /// Lowest and highest version of the node protocol that this program speaks. The table of
 /// [`FeatureLevel`] says what each version adds.
 pub const NODE_PROTOCOL: (u32, u32) =
-    (FeatureLevel::FIRST.node_protocol(), FeatureLevel::SUPPORTED.node_protocol());
+    (FeatureLevel::RELEASE_0_3.node_protocol(), FeatureLevel::SUPPORTED.node_protocol());
 
 /// Reason why a session does not begin, or ends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

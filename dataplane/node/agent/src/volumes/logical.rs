@@ -143,13 +143,9 @@ fn check_provenance(record: &VolumeRecord, wanted: &DesiredVolume) -> Result<(),
         true => (Reason::RevertUnknown, "a revert"),
         false => (Reason::VolumeConflict, "an adoption"),
     };
-    let first = match known {
-        None => "if its feature level is below 20, run kubectl basalt members raise-level; ",
-        Some(_) => "",
-    };
     let message = format!(
         "the disks know {what} that the control plane does not, so it was restored from an older copy; \
-         {first}if it does not catch up by itself, run kubectl basalt recover --from-disks \
+         if it does not catch up by itself, run kubectl basalt recover --from-disks \
          (docs/operate/recovery.md)"
     );
     Err(Problem::new(reason, message))
