@@ -10,6 +10,7 @@ mod device;
 mod handover;
 mod hashes;
 mod holder;
+mod holder_channel;
 mod lease;
 mod local_link;
 mod local_scrub;

@@ -1,26 +1,27 @@
 //! Scrub of a copy that no mirror serves: a plain volume, or a snapshot (docs/internals/repair.md).
 
-use std::cell::{Cell, OnceCell};
+use std::cell::Cell;
 use std::fmt;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::{AsyncChannel, BlockCount, BlockDevice, IoError, Lba};
+use basalt_bdev::{BlockCount, BlockDevice, IoError, Lba};
 use basalt_clock::mark;
 use basalt_dma::{Buffer, crc32c};
 use basalt_ids::VolumeId;
 use basalt_lvol::{LogicalVolume, PoolClient, Verifier, VolumeStatus, aligned_parts};
 use basalt_reactor::Handle;
 use basalt_replica_wire::{
-    Call, CallError, Digest, Link, PageHash, Reply, ScrubCall, Scrubbed, Suspects, Verdict, judge,
-    next_mapped, winning_copy,
+    Call, CallError, Digest, Link, PageCheck, PageHash, PageOutcome, PageSources, Reply, ScrubCall, Scrubbed,
+    Suspects, Verdict, judge, next_mapped, repair_pages, winning_copy,
 };
 use futures::future::join_all;
 
 use crate::changes::changes;
 use crate::hashes::failed;
+use crate::holder_channel::{HolderChannel, in_time};
 use crate::scrub_calls::refusal;
 
 /// Bytes that one checksum covers, and the block size of a holder.
@@ -41,8 +42,7 @@ pub struct LocalScrub {
 /// Other holder of the snapshot.
 struct Source {
     link: Rc<dyn Link>,
-    /// Channel, opened for the first repair.
-    channel: OnceCell<AsyncChannel>,
+    channel: HolderChannel,
     is_given_up: Cell<bool>,
 }
 
@@ -59,6 +59,16 @@ impl Copies<'_> {
 
     fn have_equal_hashes(&self) -> bool {
         self.all().all(|copy| copy.hashes == self.own.hashes)
+    }
+
+    /// States of a page on all copies, the local one first.
+    fn checks(&self, nth: usize) -> Vec<PageCheck> {
+        self.all().map(|copy| copy.checks[nth]).collect()
+    }
+
+    /// Index in [`Self::all`] of the first copy that has the winning content of a page.
+    fn winner(&self, nth: usize) -> Option<usize> {
+        winning_copy(&self.checks(nth), |index| self.all().nth(index)?.hashes_of(nth..nth + 1))
     }
 }
 
@@ -83,7 +93,11 @@ impl LocalScrub {
                 volume,
                 holders: holders
                     .into_iter()
-                    .map(|link| Source { link, channel: OnceCell::new(), is_given_up: Cell::new(false) })
+                    .map(|link| Source {
+                        link,
+                        channel: HolderChannel::default(),
+                        is_given_up: Cell::new(false),
+                    })
                     .collect(),
                 has_absent_peers: false,
                 has_optional_holders: false,
@@ -144,40 +158,10 @@ impl LocalScrub {
 
     /// Judges each page from the byte `start` on. The copies must have equal hashes, or one for each page.
     async fn repair(&self, start: u64, copies: &Copies<'_>) -> Result<Scrubbed, CallError> {
-        let (mut scrubbed, mut adopted) = (Scrubbed::default(), Vec::new());
-        let all = Vec::from_iter(copies.all());
-        for (nth, own) in copies.own.checks.iter().copied().enumerate() {
-            let checks: Vec<_> = all.iter().map(|copy| copy.checks[nth]).collect();
-            let hash = |index: usize| all[index].hashes_of(nth..nth + 1);
-            let verdict = judge(&checks);
-            adopted.push(verdict.adoption(own));
-            let Some(winner) = winning_copy(&checks, hash) else {
-                scrubbed.conflicts += u64::from(verdict != Verdict::Lost);
-                scrubbed.lost += u64::from(own.content().is_none());
-                continue;
-            };
-            // The local copy comes first, so it is the winner if it has the winning content.
-            let Some((source, _)) = winner.checked_sub(1).map(|index| &copies.others[index]) else {
-                continue;
-            };
-            let offset = start + nth as u64 * PAGE_BYTES;
-            let data = self.with_timeout(self.fetch(source, offset)).await?;
-            let exact = hash(winner).filter(|_| copies.own.part_pages() == 1);
-            if Some(crc32c(&data)) != checks[winner].content()
-                || exact.is_some_and(|hash| hash != [PageHash::of(&data)])
-            {
-                return Err(failed("a block changed between two reads"));
-            }
-            match self.verifier.replace(offset, &data).await {
-                Ok(()) => {
-                    mark!("rot-snapshot-repaired");
-                    scrubbed.repaired += 1;
-                }
-                // A hole of a snapshot cannot be filled.
-                Err(IoError::Unsupported) => scrubbed.conflicts += 1,
-                Err(error) => return Err(refusal(error)),
-            }
-        }
+        let pages = 0..copies.own.checks.len();
+        let scrubbed = repair_pages(&mut Repair { scrub: self, start, copies }, pages.clone()).await?;
+        let adopted: Vec<_> =
+            pages.map(|nth| judge(&copies.checks(nth)).adoption(copies.own.checks[nth])).collect();
         let have_all_answered = !self.has_absent_peers && copies.others.len() == self.holders.len();
         if have_all_answered && adopted.iter().any(Option::is_some) {
             self.verifier.adopt(start, &adopted).await.map_err(refusal)?;
@@ -194,7 +178,8 @@ impl LocalScrub {
         };
         let (own, mut others) = (own.map_err(refusal)?, Vec::new());
         let call = Call::Scrub(ScrubCall::Digest(range));
-        let calls = asked.iter().map(|holder| self.with_timeout(holder.link.call(call.clone())));
+        let calls =
+            asked.iter().map(|holder| in_time(&self.handle, self.deadline, holder.link.call(call.clone())));
         let answers = join_all(calls).await;
         for (holder, answer) in asked.into_iter().zip(answers) {
             match answer {
@@ -213,25 +198,70 @@ impl LocalScrub {
     }
 
     /// Reads a page of a holder.
-    async fn fetch(&self, source: &Source, offset: u64) -> Result<Buffer, CallError> {
-        let channel = match source.channel.get() {
-            Some(channel) => channel,
-            None => {
-                source.link.call(Call::RaiseEpoch).await?;
-                let channel = source.link.device().await?.open(&self.handle).map_err(failed)?;
-                source.channel.get_or_init(|| AsyncChannel::new(&self.handle, channel))
-            }
-        };
+    async fn read(&self, source: &Source, offset: u64) -> Result<Buffer, CallError> {
+        let channel = source.channel.open(&self.handle, &*source.link, self.deadline).await?;
         let page = Buffer::zeroed(PageHash::PAGE_BYTES);
         channel.read(Lba(offset / PAGE_BYTES), BlockCount(1), page).await.map_err(failed)
     }
+}
 
-    async fn with_timeout<T>(
-        &self,
-        call: impl Future<Output = Result<T, CallError>>,
-    ) -> Result<T, CallError> {
-        let answer = self.handle.timeout(self.deadline, call).await;
-        answer.unwrap_or_else(|| Err(CallError::Unreachable(format!("no answer within {:?}", self.deadline))))
+/// Repair of the examined pages from the byte `start` on. A page is named by its number among them.
+struct Repair<'a> {
+    scrub: &'a LocalScrub,
+    start: u64,
+    copies: &'a Copies<'a>,
+}
+
+impl Repair<'_> {
+    fn offset(&self, nth: usize) -> u64 {
+        self.start + nth as u64 * PAGE_BYTES
+    }
+}
+
+impl PageSources for Repair<'_> {
+    type Page = usize;
+    /// Index among the other holders.
+    type Source = usize;
+    type Data = Buffer;
+    type Error = CallError;
+
+    /// The local copy comes first, so it is the winner if it has the winning content, and needs no source.
+    fn sources(&self, nth: usize) -> Vec<usize> {
+        self.copies.winner(nth).and_then(|winner| winner.checked_sub(1)).into_iter().collect()
+    }
+
+    async fn fetch(&self, index: usize, nth: usize) -> Result<Option<Buffer>, CallError> {
+        let (scrub, (source, digest)) = (self.scrub, &self.copies.others[index]);
+        let data = in_time(&scrub.handle, scrub.deadline, scrub.read(source, self.offset(nth))).await?;
+        let exact = digest.hashes_of(nth..nth + 1).filter(|_| digest.part_pages() == 1);
+        if Some(crc32c(&data)) != digest.checks[nth].content()
+            || exact.is_some_and(|hash| hash != [PageHash::of(&data)])
+        {
+            return Err(failed("a block changed between two reads"));
+        }
+        Ok(Some(data))
+    }
+
+    async fn replace(&mut self, nth: usize, data: Buffer) -> Result<PageOutcome, CallError> {
+        match self.scrub.verifier.replace(self.offset(nth), &data).await {
+            Ok(()) => {
+                mark!("rot-snapshot-repaired");
+                Ok(PageOutcome::Repaired)
+            }
+            // A hole of a snapshot cannot be filled.
+            Err(IoError::Unsupported) => Ok(PageOutcome::Conflict { has_bad_copy: false }),
+            Err(error) => Err(refusal(error)),
+        }
+    }
+
+    async fn settle(&mut self, nth: usize) -> Result<PageOutcome, CallError> {
+        Ok(match (self.copies.winner(nth), judge(&self.copies.checks(nth))) {
+            (Some(_), _) => PageOutcome::Intact,
+            (None, Verdict::Lost) => PageOutcome::Lost,
+            (None, _) => {
+                PageOutcome::Conflict { has_bad_copy: self.copies.own.checks[nth].content().is_none() }
+            }
+        })
     }
 }
 

@@ -7,14 +7,14 @@
 //! With checksums, a page that the holder cannot read comes from another holder. If none gives it, it becomes
 //! poison, which a scrub repairs once a holder that has the page answers.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::Cell;
 use std::fmt;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::{AsyncChannel, BlockDevice, BlockSize, IoError, Lba, OpenError};
+use basalt_bdev::{AsyncChannel, BlockCount, BlockDevice, BlockSize, IoError, Lba, OpenError};
 use basalt_clock::mark;
 use basalt_dma::Buffer;
 use basalt_ids::{Generation, VolumeId, WrappedKey};
@@ -24,11 +24,12 @@ use basalt_lvol::{
 };
 use basalt_reactor::Handle;
 use basalt_replica_wire::{
-    Call, CallError, LOST_AFTER, LOST_PAGES_MAX, Link, PageCheck, PageHash, Reply, ScrubCall,
-    is_self_checksummed, skip_unchanged,
+    Call, CallError, LOST_AFTER, LOST_PAGES_MAX, Link, PageCheck, PageHash, PageOutcome, PageSources, Reply,
+    ScrubCall, is_self_checksummed, repair_pages, skip_unchanged,
 };
 use futures::{StreamExt, stream};
 
+use crate::holder_channel::HolderChannel;
 use crate::local_scrub::PAGE_BYTES;
 use crate::partial_blocks::length;
 
@@ -70,8 +71,7 @@ pub struct SnapshotCopy {
 pub struct Witness {
     node: String,
     link: Option<Rc<dyn Link>>,
-    /// Channel, opened for the first bad page.
-    channel: Rc<OnceCell<AsyncChannel>>,
+    channel: Rc<HolderChannel>,
     has_failed: Cell<bool>,
 }
 
@@ -358,50 +358,19 @@ impl Copier<'_> {
         pace: &impl AsyncFn(u64),
     ) -> Result<(), CopyError> {
         pace(chunk.end - chunk.start).await;
-        match self.transfer(from, to, chunk.clone()).await {
-            Err(CopyError::Read(IoError::Medium)) if self.request.checksums => {
-                self.handle.sleep(LOST_AFTER).await
-            }
-            copied => return copied,
+        match self.read(from, chunk.clone()).await {
+            Ok(data) => return self.write(to, chunk, data).await,
+            Err(CopyError::Read(IoError::Medium)) if self.request.checksums => {}
+            Err(error) => return Err(error),
         }
-        for page in aligned_parts(chunk, PAGE_BYTES) {
-            match self.transfer(from, to, page.clone()).await {
-                Err(CopyError::Read(IoError::Medium)) => Box::pin(self.replace(to, page)).await?,
-                copied => copied?,
-            }
-        }
-        Ok(())
+        self.handle.sleep(LOST_AFTER).await;
+        let pages = aligned_parts(chunk, PAGE_BYTES).map(|page| (page.start, page.end));
+        Box::pin(repair_pages(&mut Repair { copier: self, from, to }, pages)).await.map(drop)
     }
 
-    /// Takes a page that is bad on the holder from a witness, or else poisons it.
-    async fn replace(&self, to: &AsyncChannel, page: Range<u64>) -> Result<(), CopyError> {
-        // The first witness comes last, so that it can contradict the others.
-        for witness in self.request.witnesses.iter().rev() {
-            match self.fetch(witness, to, page.clone()).await {
-                Err(CopyError::Read(IoError::Medium)) => {}
-                Err(error) if error.is_resumable() => self.give_up(witness),
-                fetched => return fetched,
-            }
-        }
-        self.poison(page).await
-    }
-
-    async fn fetch(&self, witness: &Witness, to: &AsyncChannel, page: Range<u64>) -> Result<(), CopyError> {
+    async fn read_witness(&self, witness: &Witness, page: Range<u64>) -> Result<Buffer, CopyError> {
         let link = witness.link().ok_or(CallError::NoSession)?;
-        if let Some(from) = witness.channel.get() {
-            return self.transfer(from, to, page).await;
-        }
-        self.with_timeout(link.call(Call::RaiseEpoch)).await??;
-        let device = self.with_timeout(link.device()).await??;
-        // Another chunk may have opened the channel meanwhile.
-        let from = match witness.channel.get() {
-            Some(from) => from,
-            None => {
-                let channel = device.open(self.handle)?;
-                witness.channel.get_or_init(|| AsyncChannel::new(self.handle, channel))
-            }
-        };
-        self.transfer(from, to, page).await
+        self.read(witness.channel.open(self.handle, &**link, self.request.deadline).await?, page).await
     }
 
     fn give_up(&self, witness: &Witness) {
@@ -412,7 +381,7 @@ impl Copier<'_> {
     }
 
     /// Poisons a page that is bad on the holder, unless the base has given the copy the right content.
-    async fn poison(&self, page: Range<u64>) -> Result<(), CopyError> {
+    async fn poison(&self, page: Range<u64>) -> Result<PageOutcome, CopyError> {
         // A holder whose disk is gone fails this call.
         let verify = self.link.call(Call::Scrub(ScrubCall::Verify(page.clone())));
         let Reply::Checks(checks) = self.with_timeout(verify).await?? else { return Err(CopyError::Answer) };
@@ -428,7 +397,7 @@ impl Copier<'_> {
                 offset = page.start,
                 "a lost block is taken from an older snapshot, where it has the same checksum; check its data"
             );
-            return Ok(());
+            return Ok(PageOutcome::Intact);
         }
         if source.content().is_some()
             || verifier.census().await.map_err(CopyError::Write)?.bad >= LOST_PAGES_MAX
@@ -449,7 +418,8 @@ impl Copier<'_> {
             }
         }
         mark!("rot-poison-copied");
-        verifier.poison(page).await.map_err(CopyError::Write)
+        verifier.poison(page).await.map_err(CopyError::Write)?;
+        Ok(PageOutcome::Lost)
     }
 
     fn verifier(&self) -> Result<Verifier, VolumeError> {
@@ -491,19 +461,16 @@ impl Copier<'_> {
         matches!(answer, Ok(Ok(Reply::Checks(checks))) if matches!(checks[..], [PageCheck::Verified(_)]))
     }
 
-    async fn transfer(
-        &self,
-        from: &AsyncChannel,
-        to: &AsyncChannel,
-        chunk: Range<u64>,
-    ) -> Result<(), CopyError> {
-        let bytes = chunk.end - chunk.start;
-        let block_range = |block: BlockSize| (Lba(block.blocks_in(chunk.start).0), block.blocks_in(bytes));
-        let (lba, blocks) = block_range(BlockSize::B4096);
+    async fn read(&self, from: &AsyncChannel, chunk: Range<u64>) -> Result<Buffer, CopyError> {
+        let (lba, blocks) = blocks_of(&chunk, BlockSize::B4096);
         let read = from.read(lba, blocks, Buffer::zeroed(length(chunk.start, chunk.end)));
-        let data = self.with_timeout(read).await?.map_err(CopyError::Read)?;
+        self.with_timeout(read).await?.map_err(CopyError::Read)
+    }
+
+    /// Writes a chunk, and poisons the pages that a witness contradicts.
+    async fn write(&self, to: &AsyncChannel, chunk: Range<u64>, data: Buffer) -> Result<(), CopyError> {
         let contradicted = self.contradicted(chunk.clone(), &data).await;
-        let (lba, blocks) = block_range(self.pool.block_size());
+        let (lba, blocks) = blocks_of(&chunk, self.pool.block_size());
         // Zeroes become holes.
         let written = match data.iter().all(|byte| *byte == 0) {
             true => to.write_zeroes(lba, blocks).await,
@@ -518,5 +485,57 @@ impl Copier<'_> {
 
     async fn with_timeout<T>(&self, future: impl Future<Output = T>) -> Result<T, CopyError> {
         self.handle.timeout(self.request.deadline, future).await.ok_or(CopyError::TimedOut)
+    }
+}
+
+fn blocks_of(bytes: &Range<u64>, block: BlockSize) -> (Lba, BlockCount) {
+    (Lba(block.blocks_in(bytes.start).0), block.blocks_in(bytes.end - bytes.start))
+}
+
+/// Copy, page by page, of a chunk that the holder cannot read as a whole.
+struct Repair<'a> {
+    copier: &'a Copier<'a>,
+    from: &'a AsyncChannel,
+    to: &'a AsyncChannel,
+}
+
+impl<'a> PageSources for Repair<'a> {
+    /// First byte and end.
+    type Page = (u64, u64);
+    /// Witness, or `None` for the holder.
+    type Source = Option<&'a Witness>;
+    type Data = Buffer;
+    type Error = CopyError;
+
+    /// The first witness comes last, so that it can contradict the others.
+    fn sources(&self, _: Self::Page) -> Vec<Self::Source> {
+        [None].into_iter().chain(self.copier.request.witnesses.iter().rev().map(Some)).collect()
+    }
+
+    async fn fetch(
+        &self,
+        source: Self::Source,
+        (start, end): Self::Page,
+    ) -> Result<Option<Buffer>, CopyError> {
+        let read = match source {
+            Some(witness) => self.copier.read_witness(witness, start..end).await,
+            None => self.copier.read(self.from, start..end).await,
+        };
+        match (read, source) {
+            (Err(CopyError::Read(IoError::Medium)), _) => Ok(None),
+            (Err(_), Some(witness)) => {
+                self.copier.give_up(witness);
+                Ok(None)
+            }
+            (read, _) => read.map(Some),
+        }
+    }
+
+    async fn replace(&mut self, (start, end): Self::Page, data: Buffer) -> Result<PageOutcome, CopyError> {
+        self.copier.write(self.to, start..end, data).await.map(|()| PageOutcome::Repaired)
+    }
+
+    async fn settle(&mut self, (start, end): Self::Page) -> Result<PageOutcome, CopyError> {
+        self.copier.poison(start..end).await
     }
 }

@@ -6,7 +6,7 @@
 
 use basalt_bdev::{IoError, Operation};
 use basalt_dma::{Lent, Payload};
-use basalt_replica_wire::{Call, ScrubCall, Scrubbed};
+use basalt_replica_wire::{Call, PageOutcome, PageSources, ScrubCall, Scrubbed, repair_pages};
 use tracing::debug;
 
 use super::vote::{Vote, outvote_blocks};
@@ -44,6 +44,82 @@ impl Content {
     }
 }
 
+/// Repair of a segment that was read and voted on. The winning pages are gathered in memory, so that each
+/// replica is then rewritten in runs.
+struct Segment<'a> {
+    job: &'a Job,
+    span: Span,
+    votes: Vec<Vote>,
+    /// Contents of the destinations, and of the witnesses that have voted.
+    contents: &'a [Content],
+    destinations: &'a [Content],
+    /// Content that the span is to have.
+    data: &'a mut [u8],
+    found: Findings,
+}
+
+#[derive(Default)]
+struct Findings {
+    /// Numbered pages whose winning content a destination lacks.
+    decided: Vec<(usize, Span)>,
+    conflicts: Vec<(Span, ReplicaMask)>,
+    unreadable: Vec<Span>,
+    /// True if a readable page of an in-sync replica has lost.
+    has_outvoted: bool,
+}
+
+fn in_sync(contents: &[Content]) -> impl Iterator<Item = &Content> {
+    contents.iter().filter(|content| content.is_in_sync)
+}
+
+impl<'a> PageSources for Segment<'a> {
+    /// Number within the segment, and bytes.
+    type Page = (usize, Span);
+    /// Index of a replica.
+    type Source = usize;
+    type Data = &'a [u8];
+    type Error = IoError;
+
+    fn sources(&self, (nth, _): Self::Page) -> Vec<usize> {
+        match self.votes[nth] {
+            Vote::Winner(index) | Vote::ByBlock(index) => vec![index],
+            Vote::Conflict(_) | Vote::Unreadable => Vec::new(),
+        }
+    }
+
+    async fn fetch(&self, index: usize, (nth, _): Self::Page) -> Result<Option<&'a [u8]>, IoError> {
+        Ok(Some(Content::of(self.contents, index, nth).expect("a winner was read")))
+    }
+
+    async fn replace(&mut self, (nth, page): Self::Page, data: &'a [u8]) -> Result<PageOutcome, IoError> {
+        let (winner, destinations) = (&mut self.data[self.span.locate(page)], self.destinations);
+        winner.copy_from_slice(data);
+        let copies = Vec::from_iter(in_sync(destinations).filter_map(|source| source.page(nth)));
+        if matches!(self.votes[nth], Vote::ByBlock(_)) {
+            outvote_blocks(winner, &copies, to_usize(self.job.shared().block_size.bytes().into()));
+        }
+        let winner = &*winner;
+        self.found.has_outvoted |= copies.iter().any(|own| *own != winner);
+        if destinations.iter().all(|content| content.page(nth) == Some(winner)) {
+            return Ok(PageOutcome::Intact);
+        }
+        self.found.decided.push((nth, page));
+        Ok(PageOutcome::Repaired)
+    }
+
+    async fn settle(&mut self, (nth, page): Self::Page) -> Result<PageOutcome, IoError> {
+        let Vote::Conflict(witnesses) = self.votes[nth] else {
+            self.found.unreadable.push(page);
+            return Ok(PageOutcome::Lost);
+        };
+        let peers = in_sync(self.destinations).filter_map(|source| self.job.queue.peer(source.index));
+        peers.for_each(|peer| peer.doubts.note_conflict(page));
+        self.found.conflicts.push((page, witnesses));
+        let has_bad_copy = in_sync(self.destinations).any(|source| source.page(nth).is_none());
+        Ok(PageOutcome::Conflict { has_bad_copy })
+    }
+}
+
 impl Job {
     /// Repairs the locked pages of a segment on the in-sync replicas. Those in `suspect` get the same
     /// content too. That is all of them in a resync.
@@ -58,40 +134,19 @@ impl Job {
         }
         let destinations = contents.len();
         let votes = self.vote(span, &mut contents, suspect == ReplicaMask::MAX).await?;
-        let (mut data, mut counts) = (self.buffer(span.len()), Scrubbed::default());
-        let (mut decided, mut conflicts, mut unreadable) = (Vec::new(), Vec::new(), Vec::new());
-        let (destinations, mut has_outvoted) = (&contents[..destinations], false);
-        let sources = || destinations.iter().filter(|content| content.is_in_sync);
+        let (mut data, destinations) = (self.buffer(span.len()), &contents[..destinations]);
         data.fill(0);
-        for ((nth, page), vote) in span.chunks(PAGE_BYTES).enumerate().zip(votes) {
-            match vote {
-                Vote::Winner(index) | Vote::ByBlock(index) => {
-                    let winner = &mut data[span.locate(page)];
-                    winner.copy_from_slice(Content::of(&contents, index, nth).expect("a winner was read"));
-                    if matches!(vote, Vote::ByBlock(_)) {
-                        let copies = Vec::from_iter(sources().filter_map(|source| source.page(nth)));
-                        outvote_blocks(winner, &copies, to_usize(self.shared().block_size.bytes().into()));
-                    }
-                    let winner = &*winner;
-                    has_outvoted |= sources().any(|source| source.page(nth).is_some_and(|own| own != winner));
-                    if destinations.iter().any(|content| content.page(nth) != Some(winner)) {
-                        decided.push((nth, page));
-                        counts.repaired += 1;
-                    }
-                }
-                Vote::Conflict(witnesses) => {
-                    let peers = sources().filter_map(|source| self.queue.peer(source.index));
-                    peers.for_each(|peer| peer.doubts.note_conflict(page));
-                    conflicts.push((page, witnesses));
-                    counts.conflicts += 1;
-                    counts.lost += u64::from(sources().any(|source| source.page(nth).is_none()));
-                }
-                Vote::Unreadable => {
-                    unreadable.push(page);
-                    counts.lost += 1;
-                }
-            }
-        }
+        let mut repair = Segment {
+            job: self,
+            span,
+            votes,
+            contents: &contents,
+            destinations,
+            data: &mut data[..],
+            found: Findings::default(),
+        };
+        let counts = repair_pages(&mut repair, span.chunks(PAGE_BYTES).enumerate()).await?;
+        let Findings { decided, conflicts, unreadable, has_outvoted } = repair.found;
         let (data, read_only) = (data.into_lent(), self.queue.replica_set().read_only);
         for content in destinations.iter().filter(|content| read_only & 1 << content.index == 0) {
             self.rewrite(content, &decided, span, &data).await?;
