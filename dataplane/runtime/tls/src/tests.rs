@@ -158,7 +158,7 @@ fn records_get_a_new_key_at_the_limit_if_the_peer_allows_it() {
         }
         // The key also changes between the two batches of one send.
         assert_eq!(pair.echo(200_000, [10, 4096]), 200_000 + 13 * 22 + 2 * 27);
-        // Release 0.2.0 needs one read to pass the update and return the data behind it.
+        // OpenSSL needs only one read to pass the update and return the data behind it.
         assert_eq!(pair.ours.send(&pair.pipe, &[Segment::new(b"next")]).ok(), Some(Sent::Bytes(4)));
         assert_eq!(pair.deliver(), 27 + 4 + 22);
         assert_eq!(pair.theirs.ssl_read(&mut [0; 9]).unwrap(), 4);
