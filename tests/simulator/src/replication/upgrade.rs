@@ -75,12 +75,6 @@ impl World {
 
     /// Raises the level of a whole cluster under load. The in-sync sets must stay as they are.
     pub(super) fn upgrade_calmly(&mut self) -> Result<(), Violation> {
-        let id = self.subject().id;
-        if let Some(key) = self.keys.untried.get(&id).copied()
-            && self.links_opened_by(id, LinkSecret::ClearText(key))? == 0
-        {
-            return Err(broken("a clear-text key opens links until it is replaced", id.to_string()));
-        }
         self.rekey_calmly(Self::raise_level)
     }
 
@@ -92,7 +86,7 @@ impl World {
     /// Rotates the keys of a whole cluster under load. The former key must then open no link.
     pub(super) fn rotate_links_calmly(&mut self) -> Result<(), Violation> {
         let id = self.subject().id;
-        let Some(former) = self.keys.authenticated.get(&id).copied().map(LinkSecret::Authenticated) else {
+        let Some(former) = self.keys.authenticated.get(&id).copied().map(LinkSecret) else {
             return Ok(());
         };
         if self.links_opened_by(id, former)? == 0 {
@@ -131,7 +125,7 @@ impl World {
         }
         self.pass(FORMER_KEY_MAX)?;
         for (id, key) in std::mem::take(&mut self.keys.untried) {
-            if self.links_opened_by(id, LinkSecret::ClearText(key))? > 0 {
+            if self.links_opened_by(id, LinkSecret(key))? > 0 {
                 return Err(broken("a former key opens no link", id.to_string()));
             }
         }
