@@ -154,13 +154,13 @@ pub struct VolumeSpec {
 
     /// Durability of writes. `WriteThrough` (default): a write is durable when it completes. `Unsafe`: it is
     /// durable only after a flush, and hosts are not told if a power failure of a storage node loses it.
-    /// `Unsafe` needs feature level 21. Can be changed at any time.
+    /// Can be changed at any time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub write_cache: Option<WriteCache>,
 
-    /// A checksum for each 4 KiB of data, checked at every read. Absent: true for a new volume from feature
-    /// level 16 on, and unchanged for an existing one. Can be turned on while hosts use the volume, and never
-    /// off. With `source` the default follows the snapshot, and a thin volume always inherits its checksums.
+    /// A checksum for each 4 KiB of data, checked at every read. Absent: true for a new volume, and unchanged
+    /// for an existing one. Can be turned on while hosts use the volume, and never off. With `source` the
+    /// default follows the snapshot, and a thin volume always inherits its checksums.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<bool>,
 

@@ -1,28 +1,18 @@
 //! `cordon` and `uncordon`: the release of a machine for a reboot or an upgrade, in a cluster without an
 //! operator (docs/internals/drains.md).
-//!
-//! From [`FeatureLevel::MAINTENANCE`] on, the control plane decides. Below it, as during the upgrade that
-//! leads there, a drain of targets stands for the cordon, and this module checks the same invariant.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::{Context as _, bail, ensure};
-use basalt_client::{Client, MemberInfo, MemberRole};
-use basalt_model::{
-    CordonPhase, CordonRequest, Drain, DrainPolicy, FeatureLevel, Lifecycle, MemberId, Mutation, Node,
-    NodeName, ReplicaState, Volume,
-};
+use basalt_client::{Client, MemberInfo};
+use basalt_model::{CordonPhase, CordonRequest, DrainPolicy, MemberId, Mutation, Node, NodeName};
 use serde_json::json;
 
-use crate::cluster;
 use crate::manage::{Options, standalone};
 use crate::output::{Format, print_json, print_line};
 use crate::settings::Settings;
 use crate::wait::Poll;
-
-/// Largest lag, in entries, of a voter that counts for the majority; the leader uses the same.
-const LAG_MAX: u64 = 1_024;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CordonArguments {
@@ -72,12 +62,8 @@ struct Standing {
 }
 
 impl Standing {
-    fn new(phase: Option<CordonPhase>, message: impl Into<String>) -> Self {
-        Self { phase, may_stop: phase == Some(CordonPhase::Released), message: message.into() }
-    }
-
     fn in_service() -> Self {
-        Self::new(None, "it is in service, and must not stop")
+        Self { phase: None, may_stop: false, message: "it is in service, and must not stop".to_owned() }
     }
 
     fn print(&self, node: &NodeName, changed: bool, dry_run: bool, format: Format) -> anyhow::Result<()> {
@@ -102,35 +88,20 @@ pub(crate) async fn cordon(
     let (client, nodes) = standalone(settings, "use `kubectl drain`").await?;
     let (name, options) = (&asked.node, asked.options);
     let members = members_on(&asked, &nodes, &client.list_members().await?.members)?;
-    let level = client.cluster_status().await?.level;
-    let is_guarded = level >= FeatureLevel::MAINTENANCE;
-    let change = if is_guarded {
-        let policy = match asked.policy {
-            Policy::Standard => DrainPolicy::Standard,
-            Policy::Strict => DrainPolicy::Strict,
-            Policy::Evict => DrainPolicy::Evict,
-            Policy::AcceptOutage => DrainPolicy::AcceptOutage,
-        };
-        let is_known = client.cordons().await?.get(name).is_some_and(|cordon| {
-            cordon.phase != CordonPhase::Returning && cordon.policy == policy && cordon.members == members
-        });
-        let cordon = Some(CordonRequest { policy, members: members.clone(), unguarded: false });
-        (!is_known).then(|| Mutation::SetCordon { node: name.clone(), cordon })
-    } else {
-        ensure!(asked.policy == Policy::Standard, "--policy needs feature level 11; the cluster has {level}");
-        let node = nodes.iter().find(|node| node.name == *name && !sheds(node));
-        node.map(|_| Mutation::SetDrain { node: name.clone(), drain: Drain::Targets, active: true })
+    let policy = match asked.policy {
+        Policy::Standard => DrainPolicy::Standard,
+        Policy::Strict => DrainPolicy::Strict,
+        Policy::Evict => DrainPolicy::Evict,
+        Policy::AcceptOutage => DrainPolicy::AcceptOutage,
     };
-    let read = async || match is_guarded {
-        true => guarded(&client, name).await,
-        false => {
-            let (nodes, volumes) = (client.nodes().all().await?.items, client.volumes().all().await?.items);
-            Ok(leaving(name, &members, &nodes, &volumes, &cluster::members(&client).await?))
-        }
-    };
+    let is_known = client.cordons().await?.get(name).is_some_and(|cordon| {
+        cordon.phase != CordonPhase::Returning && cordon.policy == policy && cordon.members == members
+    });
+    let cordon = Some(CordonRequest { policy, members, unguarded: false });
+    let change = (!is_known).then(|| Mutation::SetCordon { node: name.clone(), cordon });
     if !options.dry_run {
         send(&client, change.as_ref()).await?;
-        let poll = async || match read().await? {
+        let poll = async || match read(&client, name).await? {
             Standing { phase: None | Some(CordonPhase::Returning), .. } => {
                 bail!("it was uncordoned meanwhile")
             }
@@ -139,7 +110,7 @@ pub(crate) async fn cordon(
         };
         options.wait.until(&format!("node {name} may stop"), poll).await?;
     }
-    let standing = read().await?;
+    let standing = read(&client, name).await?;
     ensure!(
         standing.may_stop || options.dry_run || !options.wait.is_asked(),
         "node {name} must not stop after all: {}",
@@ -154,30 +125,20 @@ pub(crate) async fn uncordon(
     asked: UncordonArguments,
     format: Format,
 ) -> anyhow::Result<()> {
-    let (client, nodes) = standalone(settings, "use `kubectl uncordon`").await?;
+    let (client, _) = standalone(settings, "use `kubectl uncordon`").await?;
     let UncordonArguments { node: name, options } = &asked;
-    let is_guarded = client.cluster_status().await?.level >= FeatureLevel::MAINTENANCE;
-    let change = if is_guarded {
-        let holds = client.cordons().await?.get(name).is_some_and(|it| it.phase != CordonPhase::Returning);
-        holds.then(|| Mutation::SetCordon { node: name.clone(), cordon: None })
-    } else {
-        let node = nodes.iter().find(|node| node.name == *name && sheds(node));
-        node.map(|_| Mutation::SetDrain { node: name.clone(), drain: Drain::Targets, active: false })
-    };
-    let read = async || match is_guarded {
-        true => guarded(&client, name).await,
-        false => Ok(returning(client.get_node(name).await?.as_ref(), &client.volumes().all().await?.items)),
-    };
+    let holds = client.cordons().await?.get(name).is_some_and(|it| it.phase != CordonPhase::Returning);
+    let change = holds.then(|| Mutation::SetCordon { node: name.clone(), cordon: None });
     if !options.dry_run {
         send(&client, change.as_ref()).await?;
-        let poll = async || match read().await? {
+        let poll = async || match read(&client, name).await? {
             Standing { phase: None, .. } => Ok(Poll::Done(())),
             Standing { phase: Some(CordonPhase::Returning), message, .. } => Ok(Poll::Left(message)),
             Standing { .. } => bail!("it was cordoned again meanwhile"),
         };
         options.wait.until(&format!("node {name} is back"), poll).await?;
     }
-    read().await?.print(name, change.is_some(), options.dry_run, format)
+    read(&client, name).await?.print(name, change.is_some(), options.dry_run, format)
 }
 
 async fn send(client: &Client, change: Option<&Mutation>) -> anyhow::Result<()> {
@@ -234,7 +195,7 @@ fn members_on(
     Ok(members.iter().filter(|member| runs_on(member, node)).map(|member| member.id).collect())
 }
 
-async fn guarded(client: &Client, name: &NodeName) -> anyhow::Result<Standing> {
+async fn read(client: &Client, name: &NodeName) -> anyhow::Result<Standing> {
     Ok(client.cordons().await?.get(name).map_or_else(Standing::in_service, |cordon| Standing {
         phase: Some(cordon.phase),
         may_stop: cordon.may_stop(),
@@ -242,80 +203,15 @@ async fn guarded(client: &Client, name: &NodeName) -> anyhow::Result<Standing> {
     }))
 }
 
-fn sheds(node: &Node) -> bool {
-    node.drains.contains(&Drain::Targets)
-}
-
-/// Returns the replicated volumes that have data on a node.
-fn mirrored_on<'a>(name: &NodeName, volumes: &'a [Volume]) -> impl Iterator<Item = &'a Volume> {
-    volumes.iter().filter(move |volume| {
-        volume.spec.replicas > 1
-            && volume.provisioned
-            && volume.lifecycle == Lifecycle::Active
-            && volume.placements().any(|at| at.node == *name)
-    })
-}
-
-/// Decides whether a machine may stop, below the level of cordons.
-fn leaving(
-    name: &NodeName,
-    own: &BTreeSet<MemberId>,
-    nodes: &[Node],
-    volumes: &[Volume],
-    members: &[MemberInfo],
-) -> Standing {
-    let waiting = |message: String| Standing::new(Some(CordonPhase::Waiting), message);
-    if nodes.iter().any(|node| node.name == *name && !sheds(node)) {
-        return Standing::in_service();
-    }
-    if let Some(other) = nodes.iter().find(|node| node.name != *name && sheds(node)) {
-        return waiting(format!("finish the maintenance of node {}, and uncordon it", other.name));
-    }
-    let voters =
-        members.iter().filter(|member| matches!(member.role, MemberRole::Leader | MemberRole::Voter));
-    let stays = |member: &&MemberInfo| {
-        let follows = member.active == Some(true) && member.lag.is_some_and(|lag| lag <= LAG_MAX);
-        !own.contains(&member.id) && (follows || member.role == MemberRole::Leader)
-    };
-    let (all, left) = (voters.clone().count(), voters.filter(stays).count());
-    if all > 1 && left <= all / 2 {
-        return waiting(format!(
-            "without it the control plane has {left} of {all} members, which is no majority"
-        ));
-    }
-    for volume in mirrored_on(name, volumes) {
-        if !volume.replica_views().any(|view| view.placement.node != *name && view.state.is_usable()) {
-            return waiting(format!("volume {} has no usable in-sync replica on another node", volume.name));
-        }
-        if volume.placement.node == *name || !volume.state.is_served() {
-            let message = format!("the target of volume {} is moving: wait", volume.name);
-            return Standing::new(Some(CordonPhase::Stopping), message);
-        }
-    }
-    Standing::new(Some(CordonPhase::Released), "it may stop; the I/O of its unreplicated volumes then waits")
-}
-
-/// Decides whether a node is back, below the level of cordons.
-fn returning(node: Option<&Node>, volumes: &[Volume]) -> Standing {
-    let Some(node) = node.filter(|node| !node.abandoned) else { return Standing::in_service() };
-    let is_behind = |volume: &&Volume| {
-        let own = volume.replica_views().find(|view| view.placement.node == node.name);
-        own.is_some_and(|own| !own.state.is_usable() && own.state != ReplicaState::Faulted)
-    };
-    let why = match mirrored_on(&node.name, volumes).find(is_behind) {
-        _ if !node.liveness.is_live() => "its daemon is not connected".to_owned(),
-        Some(volume) => format!("its replica of volume {} is not in sync yet", volume.name),
-        None => return Standing::in_service(),
-    };
-    Standing::new(Some(CordonPhase::Returning), why)
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::document::tests::{a_node, a_volume};
+    use basalt_client::MemberRole;
+    use basalt_model::FeatureLevel;
 
-    fn member(id: u64, host: &str, active: bool) -> MemberInfo {
+    use super::*;
+    use crate::document::tests::a_node;
+
+    fn member(id: u64, host: &str) -> MemberInfo {
         MemberInfo {
             id: MemberId::new(id).unwrap(),
             role: MemberRole::Voter,
@@ -323,10 +219,10 @@ mod tests {
             api_address: format!("{host}:7440"),
             disk: None,
             version: String::new(),
-            supports: FeatureLevel::FIRST,
+            supports: FeatureLevel::SUPPORTED,
             matched: None,
             lag: Some(0),
-            active: Some(active),
+            active: Some(true),
         }
     }
 
@@ -341,7 +237,7 @@ mod tests {
             let found = members_on(&asked, &nodes, members).map_err(|error| error.to_string())?;
             Ok::<_, String>(found.into_iter().map(MemberId::get).collect::<Vec<_>>())
         };
-        let members = [member(1, "192.0.2.7", true), member(2, "b", true), member(3, "10.0.0.1", true)];
+        let members = [member(1, "192.0.2.7"), member(2, "b"), member(3, "10.0.0.1")];
         assert_eq!(find("node-1", &[], &members[..2]), Ok(vec![1]));
         assert_eq!(find("b", &[], &members[..2]), Ok(vec![2]));
         assert!(find("b", &[], &members).unwrap_err().contains("member 3"));
@@ -349,24 +245,5 @@ mod tests {
         assert!(find("typo", &[2], &members).unwrap_err().contains("runs on node b"));
         assert_eq!(find("member-2", &[2], &members), Ok(vec![2]));
         assert!(find("typo", &[], &members).is_err() && find("b", &[4], &members).is_err());
-    }
-
-    #[test]
-    fn below_the_level_of_cordons_the_majority_and_the_last_replica_hold_a_node() {
-        let node = Node { drains: [Drain::Targets].into(), ..a_node() };
-        let decide = |nodes: &[Node], volumes: &[Volume], third_answers| {
-            let members = [member(1, "a", true), member(2, "b", true), member(3, "c", third_answers)];
-            let standing = leaving(&node.name, &[members[0].id].into(), nodes, volumes, &members);
-            if standing.may_stop { String::new() } else { standing.message }
-        };
-        let alone = std::slice::from_ref(&node);
-        assert_eq!(decide(alone, &[a_volume()], true), "");
-        assert!(decide(alone, &[], false).contains("1 of 3 members"));
-        assert!(decide(&[a_node()], &[], true).contains("must not stop"));
-        let other = Node { name: "b".parse().unwrap(), ..node.clone() };
-        assert!(decide(&[node.clone(), other], &[], true).contains("maintenance of node b"));
-        let mut volume = a_volume();
-        volume.spec.replicas = 2;
-        assert!(decide(alone, &[volume], true).contains("no usable in-sync replica"));
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use basalt_client::{Client, ClientError};
 use basalt_model::{
-    BalanceRequest, Bytes, FeatureLevel, Move, MoveKind, MoveStage, MoveView, Mutation, Placement,
-    PlanOptions, PoolFill, RebalancePlan, RebalanceView, RunningTime,
+    BalanceRequest, Bytes, Move, MoveKind, MoveStage, MoveView, Mutation, Placement, PlanOptions, PoolFill,
+    RebalancePlan, RebalanceView, RunningTime,
 };
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
@@ -69,11 +69,6 @@ pub(crate) fn parse_bandwidth(text: &str) -> Result<u64, String> {
 }
 
 pub(crate) async fn run(client: &Client, asked: &RebalanceArguments, format: Format) -> anyhow::Result<()> {
-    let (level, needed) = (client.cluster_status().await?.level, FeatureLevel::MAINTENANCE);
-    ensure!(
-        level >= needed,
-        "a rebalance needs feature level {needed}, and the cluster has {level}: finish its upgrade"
-    );
     let mut rebalance = client.balance().await?.rebalance;
     let is_running = rebalance.as_ref().is_some_and(|rebalance| !rebalance.has_ended());
     let mut plan = None;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, ensure};
 use basalt_client::Client;
 use basalt_model::{
-    BalanceRequest, Bytes, Drain, FeatureLevel, Mutation, Node, NodeName, PoolName, RepairPolicy, RunningTime,
+    BalanceRequest, Bytes, Drain, Mutation, Node, NodeName, PoolName, RepairPolicy, RunningTime,
 };
 use serde_json::json;
 
@@ -116,7 +116,7 @@ pub(crate) async fn policy(client: &Client, asked: &PolicyArguments, format: For
         client.change_once(&Mutation::Balance(BalanceRequest::EvacuateDisks(on))).await?;
     }
     let status = client.cluster_status().await?;
-    let evacuates = status.level >= FeatureLevel::MAINTENANCE && client.balance().await?.evacuates_disks;
+    let evacuates = client.balance().await?.evacuates_disks;
     let present = status.repair;
     let policy = RepairPolicy {
         replace_after: asked.replace_after.unwrap_or(present.replace_after),

@@ -15,7 +15,7 @@ use crate::volume_table::fitted;
 pub(crate) struct Space(BTreeMap<VolumeId, Vec<SpaceUse>>);
 
 impl Space {
-    /// Reads the space of these volumes or snapshots. Members of release 0.2.0 refuse, and have none.
+    /// Reads the space of these volumes or snapshots.
     pub(crate) async fn read(
         client: &Client,
         ids: impl IntoIterator<Item = VolumeId>,
@@ -25,10 +25,7 @@ impl Space {
             [id] => client.space_of(id).await,
             _ => client.space().all().await.map(|listing| listing.items),
         };
-        match entries {
-            Err(ClientError::Refused { .. }) => Ok(Self::default()),
-            entries => entries.map(Self::new),
-        }
+        entries.map(Self::new)
     }
 
     /// Groups the measurements.

@@ -5,7 +5,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use basalt_client::{Client, ClientError};
-use basalt_model::{FeatureLevel, Revision};
+use basalt_model::Revision;
 use basalt_telemetry::sentence;
 use tokio::time::sleep;
 
@@ -57,8 +57,7 @@ impl Monitor {
     async fn poll_space(&self, client: &Client) -> Infallible {
         let mut read = None;
         loop {
-            let status = self.lock().summary.as_ref().map(|it| (it.status.level, it.status.revision));
-            let revision = status.filter(|(level, _)| *level >= FeatureLevel::SPACE_USE).map(|it| it.1);
+            let revision = self.lock().summary.as_ref().map(|summary| summary.status.revision);
             let started = Instant::now();
             let mut pause = POLL_INTERVAL;
             if revision != read

@@ -150,9 +150,6 @@ impl ControlPlane for Members {
     }
 
     async fn space(&self, id: VolumeId) -> Result<Option<SpaceUse>, ControlPlaneError> {
-        if self.level() < FeatureLevel::SPACE_USE {
-            return Ok(None);
-        }
         Ok(self.call(self.client.space_of(id)).await?.into_iter().next())
     }
 

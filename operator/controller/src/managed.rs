@@ -6,7 +6,7 @@ use std::future::Future;
 use basalt_crds::{
     CLAIM_ANNOTATION, Snapshot, SnapshotStatus, StorageNode, StorageNodeStatus, Volume, VolumeStatus,
 };
-use basalt_model::{FeatureLevel, Lifecycle, NodeName, SnapshotName, VolumeId, VolumeName};
+use basalt_model::{Lifecycle, NodeName, SnapshotName, VolumeId, VolumeName};
 use basalt_plan::claim_record::ClaimRecord;
 use basalt_plan::{
     Definition, Intent, ObservedNode, ObservedSnapshot, ObservedTrash, ObservedVolume, Plan, Progress,
@@ -65,7 +65,7 @@ pub trait Managed:
         None
     }
     /// Returns the request that stores what a later object inherits, unless the control plane has that.
-    fn record(&self, _found: &Self::Observed, _level: FeatureLevel) -> Option<Intent> {
+    fn record(&self, _found: &Self::Observed) -> Option<Intent> {
         None
     }
     /// Returns true if the object takes a pool from its node.
@@ -152,8 +152,8 @@ impl Managed for Volume {
         basalt_plan::fixed_replicas(self, found.by_name.as_ref()?)
     }
 
-    fn record(&self, found: &ObservedVolume, level: FeatureLevel) -> Option<Intent> {
-        ClaimRecord::update(self, found.by_name.as_ref().filter(|_| level >= FeatureLevel::OWN_SETTINGS)?)
+    fn record(&self, found: &ObservedVolume) -> Option<Intent> {
+        ClaimRecord::update(self, found.by_name.as_ref()?)
     }
 
     fn phase(&self) -> &'static str {

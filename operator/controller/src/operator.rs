@@ -355,7 +355,7 @@ async fn probe(client: ControlClient, gate: &Gate, reachable: &watch::Sender<boo
             Ok(_) | Err(_) => {}
         }
         first = false;
-        // A higher level lets every volume take logins.
+        // A higher level changes the logins and secrets that volumes may take.
         if let Ok(status) = &answer
             && level.replace(status.level).is_some_and(|before| before != status.level)
         {

@@ -77,14 +77,6 @@ impl ProofReader {
         level: FeatureLevel,
     ) -> Proofs {
         let names = object.spec.host_secrets.iter().cloned();
-        if level < FeatureLevel::LOGINS {
-            let cause =
-                format!("it needs feature level {}, and the cluster has {level}", FeatureLevel::LOGINS);
-            return Proofs {
-                secrets: names.map(|name| (name, Err(cause.clone()))).collect(),
-                ..Proofs::default()
-            };
-        }
         let secrets =
             join_all(object.spec.host_secrets.iter().map(|name| self.host_secret(name, level))).await;
         let logins = object.spec.attachments.iter().filter_map(|attachment| {

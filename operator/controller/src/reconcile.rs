@@ -139,7 +139,7 @@ async fn steps<K: Managed, C: ControlPlane>(
         };
         // The record comes first, because a deletion freezes it. Its refusal holds nothing up.
         if let (Seen::Answered { found, .. }, false) = (&seen, has_recorded)
-            && let Some(intent) = object.record(found, context.control.level())
+            && let Some(intent) = object.record(found)
         {
             has_recorded = true;
             let answer = context.leadership.within(context.control.carry_out(&intent)).await?;

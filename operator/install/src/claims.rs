@@ -17,8 +17,6 @@ use crate::nodes::Changes;
 use crate::workloads::WORKLOAD;
 use crate::{ControlView, Holder, Machine, NodeAction, Observed};
 
-/// Feature level from which the control plane stores vacant disks.
-const LEVEL: u32 = 11;
 /// Time for which a disk must be a candidate. It is longer than the daemon's interval between scans, so the
 /// disk was scanned after another driver's volume had left the node.
 const SETTLE: SignedDuration = SignedDuration::from_secs(90);
@@ -100,12 +98,7 @@ pub(crate) fn withdraw(observed: &Observed, control: &ControlView, changes: &mut
 pub(crate) fn plan(observed: &Observed, control: &ControlView, changes: &mut Changes) {
     let spec = &observed.cluster.spec;
     let Some(rule) = spec.nodes.claim_disks.as_ref().filter(|rule| rule.enabled) else { return };
-    let usable = if control.level < LEVEL {
-        Err(format!("it waits for feature level {LEVEL}"))
-    } else {
-        Selector::of(rule)
-    };
-    let selector = match usable {
+    let selector = match Selector::of(rule) {
         Ok(selector) => selector,
         Err(why) => return drop(changes.notes.insert("spec.nodes.claimDisks".to_owned(), why)),
     };

@@ -27,8 +27,8 @@ pub struct Memory {
 /// The control plane's knowledge of machines.
 #[derive(Clone, Debug, Default)]
 pub struct MachinesView {
-    /// Highest id that a member has or had; `None` if the control plane is too old to tell.
-    pub highest_member: Option<i64>,
+    /// Highest id that a member has or had.
+    pub highest_member: i64,
     /// Nodes that a person has declared lost.
     pub abandoned: BTreeSet<String>,
     /// Vacant disks of the nodes whose daemon is connected.

@@ -56,18 +56,17 @@ pub(crate) fn advance(
     for member in &status.members {
         let Some((loss, is_due)) = loss(observed, control, member, changes) else { continue };
         let spare = spare(observed, control, &status.members, member, loss);
-        let note = match (spare, control.machines.highest_member) {
+        let note = match spare {
             _ if is_pinned => "it is not replaced automatically while spec.members is set".to_owned(),
-            (_, None) => "this version of the control plane needs it replaced by hand".to_owned(),
-            (None, _) => "no node can take its place: label a further node for storage".to_owned(),
-            (Some((node, address)), Some(highest)) => {
+            None => "no node can take its place: label a further node for storage".to_owned(),
+            Some((node, address)) => {
                 let note = format!(
                     "it will be replaced on {node} after {:#} of silence",
                     delay(observed, loss).unwrap_or_default()
                 );
                 if is_due && has_majority && chosen.is_none() {
-                    chosen =
-                        highest.checked_add(1).map(|id| (member.clone(), MemberStatus { id, node, address }));
+                    let id = control.machines.highest_member.checked_add(1);
+                    chosen = id.map(|id| (member.clone(), MemberStatus { id, node, address }));
                 }
                 note
             }
@@ -91,7 +90,7 @@ fn proceed(
 ) {
     let Some(new) = status.members.iter().find(|member| member.id == pending.new).cloned() else { return };
     let is_lost = loss(observed, control, &new, changes).is_some_and(|(_, is_due)| is_due);
-    let was_removed = control.machines.highest_member.is_some_and(|highest| highest >= new.id);
+    let was_removed = control.machines.highest_member >= new.id;
     match (control.members.contains_key(&new.id), is_lost) {
         (true, false) => (),
         (true, true) => changes.act(NodeAction::RemoveMember(new.id)),

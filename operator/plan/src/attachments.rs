@@ -15,7 +15,7 @@ use basalt_crds::volume::{AttachmentState, AttachmentStatus};
 use basalt_model::{AttachmentChange, Attachments, Mutation, Node, Volume};
 
 use crate::condition_reason::{ConditionReason, delay_suffix, refused};
-use crate::intent::{Intent, Rejection, RejectionKind};
+use crate::intent::{Intent, Rejection};
 use crate::object::{Facts, Recorded};
 use crate::ownership::{self, OwnershipError};
 use crate::spec::attachment;
@@ -109,11 +109,7 @@ impl AttachmentPlan {
             Intent::new(facts, present.modified.0, Mutation::SetAttachments { name, uid, change })
         });
         let rejection = rejection.filter(|_| intent.is_some());
-        // Below their feature level the control plane refuses the barrier, and has let nobody in.
-        let unsupported = has.is_unused()
-            && rejection.is_some_and(|rejection| rejection.kind == RejectionKind::Precondition);
-        let entries =
-            entries(object, Some(present), has, if needs_barrier && !unsupported { listed } else { &[] });
+        let entries = entries(object, Some(present), has, if needs_barrier { listed } else { &[] });
         let waiting = rejection.map(refused).or_else(|| {
             under_way(&entries).map(|work| waiting_for_target(&work, present, found.node.as_ref()))
         });

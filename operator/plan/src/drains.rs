@@ -1,6 +1,6 @@
 //! Decisions about one node's guard against `kubectl drain` (docs/internals/drains.md).
 
-use basalt_model::{Cordon, CordonPhase, CordonRequest, DrainPolicy, FeatureLevel};
+use basalt_model::{Cordon, CordonPhase, CordonRequest, DrainPolicy};
 
 use crate::{Event, EventKind};
 
@@ -101,19 +101,6 @@ pub fn plan(observed: &Observed<'_>) -> Plan {
         event: unguarded_removal(observed, may_stop).or(usual),
         request,
     }
-}
-
-/// Returns the event about a node that is cordoned in a cluster of too low a level.
-#[must_use]
-pub fn below_level(level: i64) -> Event {
-    let needed = FeatureLevel::MAINTENANCE;
-    warning(
-        "DrainUnguarded",
-        format!(
-            "Basalt does not guard drains below feature level {needed}, and the cluster has {level}: check `kubectl basalt status` \
-             and run `kubectl basalt drain --targets-only` before the node stops"
-        ),
-    )
 }
 
 /// Returns true if the policy `Standard` acts as `Strict`. A drained node looks empty, so an autoscaler that

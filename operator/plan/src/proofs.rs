@@ -17,7 +17,7 @@ pub(crate) const SECRETS_READY: &str = "HostSecretsReady";
 /// Secrets and logins of a `Volume`, as the operator has read them.
 #[derive(Debug, Clone, Default)]
 pub struct Proofs {
-    /// Public key to which nodes seal their logins; `None` below the feature level of logins.
+    /// Public key to which nodes seal their logins; `None` while the operator has not read the proofs.
     pub sealing_key: Option<String>,
     /// Feature level of the cluster, if nodes are to know it.
     pub level: Option<FeatureLevel>,

@@ -86,7 +86,7 @@ impl Writer {
         if conditions.any(|it| it.type_ == "Ready" && it.status == basalt_crds::Status::Unknown.as_str()) {
             self.fail("the node is unreachable");
         } else if !node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(label)) {
-            self.fail("its node service is too old: finish the upgrade");
+            self.fail("its node service has not started: check its basalt-csi pod");
         }
         self
     }

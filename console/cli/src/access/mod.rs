@@ -193,12 +193,8 @@ impl Change {
                 "{host} is an iSCSI name, which needs spec.transport: iscsi"
             );
         }
-        let needed = self.allow.iter().filter_map(|admission| match admission.way {
-            Way::Key => Some(FeatureLevel::LOGINS),
-            Way::Address(_) => Some(FeatureLevel::BOUND_HOSTS),
-            Way::Name => None,
-        });
-        if let Some(needed) = needed.max() {
+        if self.allow.iter().any(|admission| matches!(admission.way, Way::Address(_))) {
+            let needed = FeatureLevel::BOUND_HOSTS;
             ensure!(
                 client.cluster_status().await?.level >= needed,
                 "admitting a host in this way needs feature level {needed}: finish the upgrade, and raise the level"

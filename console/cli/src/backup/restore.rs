@@ -4,7 +4,6 @@ use anyhow::{Context as _, ensure};
 use basalt_calls::{BackupInfo, Description};
 pub(crate) use basalt_crds::CLAIM_ANNOTATION;
 use basalt_crds::{Volume, format_bytes};
-use basalt_model::FeatureLevel;
 use basalt_plan::backup::{CONSENT_ANNOTATION, ORIGIN_ANNOTATION};
 use basalt_plan::claim_record::SavedSettings;
 use serde_json::{Value, json};
@@ -74,7 +73,6 @@ pub(super) async fn restore(
 ) -> anyhow::Result<()> {
     let kubernetes = connect(settings).await?;
     let target = target::find(settings, asked.target.as_deref()).await?;
-    check_level(settings).await?;
     let backup = find(settings, &target, &asked.backup).await?;
     let (client, change) = (settings.client().await?, Change::new(asked.allow_host.clone(), Vec::new())?);
     if let Some(name) = &asked.volume {
@@ -167,17 +165,6 @@ pub(super) async fn promote(
         false => format!("{subject} is being promoted; see `kubectl get bv {name}`"),
     };
     report(format, &result(&volume, &asked.claim), &words)
-}
-
-/// Refuses a cluster that cannot restore yet.
-pub(super) async fn check_level(settings: &Settings) -> anyhow::Result<()> {
-    // Below this level a rollback is possible, whose operator would create the volume empty.
-    let (level, needed) = (settings.client().await?.cluster_status().await?.level, FeatureLevel::BACKUPS);
-    ensure!(
-        level >= needed,
-        "a restore needs feature level {needed}: finish the upgrade, and raise the level"
-    );
-    Ok(())
 }
 
 impl RestoreArguments {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::catalogue::{Catalogue, Listing, document, newest, taken_at, without_ancestors};
 use super::objects::{Objects, connect, is_ready, name_of, progress, state, text};
-use super::restore::{CLAIM_ANNOTATION, RestoreArguments, check_level};
+use super::restore::{CLAIM_ANNOTATION, RestoreArguments};
 use super::{printable, target};
 use crate::kubernetes::{Kubernetes, object_name};
 use crate::output::{Format, counted, print_json, print_table, table};
@@ -86,7 +86,6 @@ pub(super) async fn run(
 ) -> anyhow::Result<()> {
     let kubernetes = connect(settings).await?;
     let target = target::find(settings, asked.target.as_deref()).await?;
-    check_level(settings).await?;
     let catalogue = Catalogue::relayed(settings, target::config(settings, &target).await?).await?;
     let Listing { backups, damaged, .. } = catalogue.list(None).await?;
     damaged.iter().for_each(|damage| eprintln!("kubectl-basalt: {}", printable(damage)));

@@ -34,12 +34,8 @@ pub(super) fn logins(facts: &Facts, findings: &mut Findings) -> Option<()> {
                     "is attached without a secret",
                     "its kernel cannot authenticate, or it needs a restart of its pods; see docs/operate/security.md",
                 ),
-                (None, true) => {
-                    ("has a socket without a secret", "at feature level 13, close and open the socket")
-                }
-                (None, false) => {
-                    ("is attached by its name alone", "at feature level 13, restart the volume's pods")
-                }
+                (None, true) => ("has a socket without a secret", "close and open the socket"),
+                (None, false) => ("is attached by its name alone", "restart the volume's pods"),
             };
             findings.warn(&subject(), &format!("node {} {message}", attachment.node), remedy);
         }

@@ -46,7 +46,7 @@ fn control(problems: &[Finding]) -> Summary {
         cluster: None,
         name: "basalt".to_owned(),
         incarnation: basalt_model::Incarnation(1),
-        level: FeatureLevel(5),
+        level: FeatureLevel::RELEASE_0_3,
         repair: RepairPolicy::default(),
         answered_by: None,
         leader: None,

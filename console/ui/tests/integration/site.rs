@@ -100,7 +100,7 @@ impl Site {
             cluster: None,
             name: "test".to_owned(),
             incarnation: Default::default(),
-            level: FeatureLevel::MAINTENANCE,
+            level: FeatureLevel::SUPPORTED,
             repair: Default::default(),
             answered_by: None,
             leader: None,

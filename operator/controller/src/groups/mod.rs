@@ -11,7 +11,7 @@ use std::time::Duration;
 use basalt_client::{Client as ControlClient, ClientError};
 use basalt_crds::quiesce::{InvalidMode, Mode};
 use basalt_crds::{FINALIZER, GroupSnapshot, Snapshot, Volume};
-use basalt_model::{FeatureLevel, InvalidName};
+use basalt_model::InvalidName;
 use basalt_plan::Definition;
 use basalt_plan::group::attempt::{self, AttemptError, Ports as _};
 use basalt_plan::group::{Step, plan, selected};
@@ -63,8 +63,6 @@ pub(crate) enum GroupError {
     Mode(#[from] InvalidMode),
     #[error(transparent)]
     Quiesce(#[from] ReconcileError),
-    #[error("group snapshots need feature level {}: finish the upgrade, and raise the level", FeatureLevel::BACKUPS.0)]
-    Level,
     #[error(transparent)]
     Attempt(#[from] AttemptError),
     #[error("the snapshot of {volume} is faulted: {message}")]
@@ -155,9 +153,6 @@ impl Groups<'_> {
     /// Returns the names of a group's volumes. Reads no cache, which might lack a label that was just set.
     async fn volumes(&self, group: &GroupSnapshot) -> Result<BTreeSet<String>, GroupError> {
         Mode::of(&group.metadata)?;
-        if self.control.cluster_status().await?.level < FeatureLevel::BACKUPS {
-            return Err(GroupError::Level);
-        }
         let Some(selector) = &group.spec.selector else {
             return Ok(group.spec.volumes.iter().cloned().collect());
         };

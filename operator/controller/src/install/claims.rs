@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use basalt_client::{Client, ClientError};
 use basalt_crds::{CLAIM_ANNOTATION, MOVE_LABEL, Volume};
-use basalt_model::{FeatureLevel, Lifecycle, Mutation};
+use basalt_model::{Lifecycle, Mutation};
 use basalt_plan::claim_record::{Binding, ClaimRecord, VolumeSettings};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -60,10 +60,10 @@ pub(super) async fn run(objects: &Objects, clients: watch::Receiver<Option<Clien
             let records = records(&owners.borrow(), &users.borrow(), &claims.borrow(), &due);
             let is_done = match client {
                 _ if records.is_empty() => true,
-                Some(client) => write(&client, &records).await.unwrap_or_else(|error| {
-                    tracing::debug!(%error, "claims are not recorded yet");
-                    false
-                }),
+                Some(client) => write(&client, &records)
+                    .await
+                    .inspect_err(|error| tracing::debug!(%error, "claims are not recorded yet"))
+                    .is_ok(),
                 None => false,
             };
             due.retain(|volume| !is_done && owners.borrow().contains_key(volume));
@@ -179,11 +179,8 @@ async fn annotate(objects: &Objects, claims: BTreeMap<String, String>) {
     }
 }
 
-/// Stores the records that differ. Returns false below the feature level that has records.
-async fn write(client: &Client, records: &Records) -> Result<bool, ClientError> {
-    if client.cluster_status().await?.level < FeatureLevel::MAINTENANCE {
-        return Ok(false);
-    }
+/// Stores the records that differ.
+async fn write(client: &Client, records: &Records) -> Result<(), ClientError> {
     for volume in client.volumes().all().await?.items {
         let Some((settings, binding, labels)) = records.get(&volume.id.to_string()).cloned() else {
             continue;
@@ -202,7 +199,7 @@ async fn write(client: &Client, records: &Records) -> Result<bool, ClientError> 
             }
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 #[cfg(test)]

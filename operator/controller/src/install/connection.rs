@@ -9,9 +9,7 @@ use basalt_client::{Client, ClientError, MemberInfo, MemberRole};
 use basalt_crds::storage_cluster::MemberStatus;
 use basalt_identity::{CertificateFiles, Credentials, Security};
 use basalt_install::{ControlView, Problems, ReplicatedVolume, endpoints};
-use basalt_model::{
-    DiskHealth, FeatureLevel, Lifecycle, MemberId, Node, PoolHealth, ReplicaState, Volume, VolumeState,
-};
+use basalt_model::{DiskHealth, Lifecycle, MemberId, Node, PoolHealth, ReplicaState, Volume, VolumeState};
 use k8s_openapi::api::core::v1::Secret;
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -86,7 +84,7 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
     let status = client.cluster_status().await?;
     let Some(id) = status.cluster else { return Ok(None) };
     // Read before the members: an id that is known as used, and is not among them, counts as removed.
-    let highest_member = client.highest_member_id().await?;
+    let Some(highest_member) = client.highest_member_id().await? else { return Ok(None) };
     let mut group = client.list_members().await?;
     for _ in 1..POLLS_MAX {
         if !group.members.iter().all(is_healthy) {
@@ -96,9 +94,7 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
     }
     let mut nodes = client.nodes().all().await?.items;
     let names = nodes.iter().map(|node| node.name.to_string()).collect();
-    let has_cordons = status.level >= FeatureLevel::MAINTENANCE;
-    let released =
-        if has_cordons { released(client, &group.members, &nodes).await? } else { BTreeSet::new() };
+    let released = released(client, &group.members, &nodes).await?;
     let machines = super::nodes::view(highest_member, &nodes);
     nodes.retain(|node| !node.abandoned);
     // The control plane checks only its members before it raises the level, and would lock an older daemon

@@ -10,9 +10,7 @@ use basalt_client::{Client as ControlClient, ClientError};
 use basalt_crds::storage_cluster::{COMPONENT_LABEL, DrainPolicy, NAME};
 use basalt_crds::{StorageCluster, StorageNode};
 use basalt_install::guard::{self, HOLD_PREFIX, NOTICE_PREFIX, OPERATOR_BUDGET};
-use basalt_model::{
-    self as model, Cordon, CordonPhase, CordonRequest, FeatureLevel, MemberId, Mutation, NodeName,
-};
+use basalt_model::{self as model, Cordon, CordonPhase, CordonRequest, MemberId, Mutation, NodeName};
 use basalt_plan::drains::{self, Guard, Observed, Plan, Removal, Request};
 use basalt_plan::{Event, EventKind};
 use basalt_telemetry::sentence;
@@ -152,12 +150,11 @@ impl Drains {
         control: &impl Cordons,
     ) -> Result<Duration, InstallError> {
         let cluster = self.objects.global::<StorageCluster>().get_opt(NAME).await?;
-        // A StorageCluster that was created again knows neither its members nor its level yet.
-        let level = cluster.and_then(|cluster| cluster.status?.feature_level);
-        let Some(level) = level else { return self.restore_budgets().await.map(|()| BUSY_PAUSE) };
-        let is_supported = level >= FeatureLevel::MAINTENANCE.0.into();
-        let known = if is_supported { control.list().await } else { Ok(BTreeMap::new()) };
-        let known = known.map_err(|error| error.to_string());
+        // A StorageCluster that was created again knows its members once it has the control plane's level.
+        if cluster.and_then(|cluster| cluster.status?.feature_level).is_none() {
+            return self.restore_budgets().await.map(|()| BUSY_PAUSE);
+        }
+        let known = control.list().await.map_err(|error| error.to_string());
         // Read after the cordons, so that it shows each restart that was decided without knowing of them.
         let cluster = self.objects.global::<StorageCluster>().get(NAME).await?;
         let (policy, status) = (policy(&cluster), cluster.status.clone().unwrap_or_default());
@@ -167,10 +164,6 @@ impl Drains {
         for node in nodes {
             let (name, cordoned) = (node.name_any(), guard::is_cordoned(node));
             let Some((members, policy)) = hosts.get(&name).zip(policy) else { continue };
-            if !is_supported {
-                pass.events.extend(cordoned.then(|| (name, drains::below_level(level))));
-                continue;
-            }
             let id: NodeName = name.parse()?;
             if policy == model::DrainPolicy::Evict && guard::allows_removal(node) {
                 pass.offered.extend((pass.offered.len() < OFFERED_MAX).then(|| name.clone()));

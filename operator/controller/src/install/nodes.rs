@@ -69,7 +69,7 @@ async fn local_volumes(objects: &Objects) -> Result<Vec<LocalVolume>, InstallErr
 }
 
 /// Returns the control plane's knowledge of machines.
-pub(super) fn view(highest_member: Option<MemberId>, nodes: &[Node]) -> MachinesView {
+pub(super) fn view(highest_member: MemberId, nodes: &[Node]) -> MachinesView {
     let disks = |node: &Node| {
         let candidates = node.observed.vacant_disks.iter().filter_map(|(path, disk)| {
             Some(Candidate {
@@ -92,7 +92,7 @@ pub(super) fn view(highest_member: Option<MemberId>, nodes: &[Node]) -> Machines
     };
     let live = || nodes.iter().filter(|node| node.liveness.is_live());
     MachinesView {
-        highest_member: highest_member.and_then(|id| id.get().try_into().ok()),
+        highest_member: highest_member.get().try_into().unwrap_or(i64::MAX),
         abandoned: nodes.iter().filter(|node| node.abandoned).map(|node| node.name.to_string()).collect(),
         disks: live().map(disks).collect(),
         refused_claims: live().map(refused_claims).collect(),

@@ -95,9 +95,7 @@ impl Installer {
         let is_new = plan.status.upgrade.as_ref().is_some_and(|upgrade| upgrade.since.0 == observed.now);
         let restarts = is_new && basalt_install::recent_restart(&plan.status, observed.now).is_some();
         match &observed.control {
-            Ok(control) if restarts && control.level >= FeatureLevel::MAINTENANCE.0 => {
-                Ok(!self.connection.released().await?.is_subset(&control.released))
-            }
+            Ok(control) if restarts => Ok(!self.connection.released().await?.is_subset(&control.released)),
             _ => Ok(false),
         }
     }
@@ -202,16 +200,16 @@ impl Installer {
             self.act(action, &observed.cluster).await?;
         }
         firewall?;
-        let (Ok(control), None) = (&observed.control, plan.status.upgrade) else { return Ok(()) };
+        if observed.control.is_err() || plan.status.upgrade.is_some() {
+            return Ok(());
+        }
         let spec = &observed.cluster.spec;
         if let Some(retention) = &spec.trash_retention {
             self.set_retention(retention).await?;
         }
         match &spec.replication {
-            Some(asked) if control.level >= FeatureLevel::REPLICATION.0 => {
-                self.set_repair_policy(asked).await
-            }
-            _ => Ok(()),
+            Some(asked) => self.set_repair_policy(asked).await,
+            None => Ok(()),
         }
     }
 
@@ -288,7 +286,7 @@ impl Installer {
     async fn set_repair_policy(&self, asked: &ReplicationDefaults) -> Result<(), InstallError> {
         let client = self.connection.client()?;
         let status = client.cluster_status().await?;
-        if let Some(on) = asked.evacuate_disks.filter(|_| status.level >= FeatureLevel::MAINTENANCE)
+        if let Some(on) = asked.evacuate_disks
             && client.balance().await?.evacuates_disks != on
         {
             client.change_once(&Mutation::Balance(basalt_model::BalanceRequest::EvacuateDisks(on))).await?;

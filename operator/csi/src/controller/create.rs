@@ -97,13 +97,6 @@ fn failure(volume: &Volume) -> Option<Status> {
         VolumePhase::Pending if spec.restore.is_some() => backups::restore_failure(volume),
         VolumePhase::Pending => volume.refusal(),
         VolumePhase::Faulted => Some(Status::internal(volume.unmet_conditions())),
-        // Below feature level 6 the control plane does not record that a volume is blank, so no node would
-        // ever format it.
-        VolumePhase::Online if spec.source.is_none() && spec.restore.is_none() && !status.blank => {
-            Some(Status::failed_precondition(
-                "claims need feature level 6: finish the cluster's upgrade, which `kubectl get bsc` shows",
-            ))
-        }
         _ => None,
     }
 }

@@ -5,7 +5,7 @@ use basalt_crds::Volume;
 use basalt_crds::login::LOGINS_LABEL;
 use basalt_crds::share::Request as ShareRequest;
 use basalt_crds::volume::{Attachment, AttachmentState};
-use basalt_model::{FeatureLevel, Proof};
+use basalt_model::Proof;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ObjectMeta;
 use kube::{Api, ResourceExt};
@@ -163,9 +163,8 @@ fn first_login(volume: &Volume, node: &ObjectMeta) -> Option<Value> {
 
 fn no_login(volume: &str, node: &str) -> Status {
     Status::failed_precondition(format!(
-        "the class of Volume {volume} requires authentication, which needs feature level {} and a current basalt-csi \
-         pod on node {node}: see `kubectl get bsc`",
-        FeatureLevel::LOGINS
+        "the class of Volume {volume} requires authentication, and node {node} cannot log in yet: check that \
+         basalt-operator runs, and the basalt-csi pod on that node"
     ))
 }
 

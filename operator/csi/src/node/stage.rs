@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use basalt_crds::Volume;
 use basalt_crds::volume::Attachment;
-use basalt_model::{FeatureLevel, Proof};
+use basalt_model::Proof;
 use rustix::mount::MountFlags;
 use tonic::Status;
 
@@ -155,8 +155,8 @@ async fn prepare(node: &Node, staging: &Staging) -> Result<Record> {
         None if staging.required == Proof::None => None,
         None => {
             return Err(Status::failed_precondition(format!(
-                "the class of Volume {name} requires authentication, which needs feature level {}: see `kubectl get bsc`",
-                FeatureLevel::LOGINS
+                "the class of Volume {name} requires authentication, and its status has no key to seal a login \
+                 to: check that basalt-operator runs"
             )));
         }
     };

@@ -16,7 +16,6 @@ fn disk(name: &str, model: &str, gib: u64) -> Candidate {
 /// Returns a cluster with this rule, whose node a has three vacant disks.
 fn with_rule(mut rule: Value) -> World {
     let mut world = World::new();
-    (world.level, world.observed.supported_level) = (11, 11);
     world.observed.storage_nodes.push(parse(json!({"metadata": {"name": "a"}, "spec": {}})));
     rule.as_object_mut().unwrap().entry("enabled").or_insert(json!(true));
     world.spec().nodes.claim_disks = parse(rule);

@@ -50,7 +50,7 @@ impl Group {
     }
 
     pub(crate) fn view(&self) -> MachinesView {
-        MachinesView { highest_member: Some(self.highest), ..self.machines.clone() }
+        MachinesView { highest_member: self.highest, ..self.machines.clone() }
     }
 }
 

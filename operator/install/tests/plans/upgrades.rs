@@ -18,7 +18,7 @@ const ORDER: [&str; 11] = [
     "basalt-csi-node-a",
     "basalt-csi-node-b",
     "basalt-csi-node-c",
-    "level 6",
+    "level 21",
 ];
 const INITIATORS: [&str; 3] = ["basalt-initiator-a", "basalt-initiator-b", "basalt-initiator-c"];
 
@@ -97,10 +97,10 @@ fn a_broken_program_reaches_one_pod_and_going_back_mends_it_first() {
         world.failing.insert(format!("r/{program}:2"));
         world.settles(Paused, &format!("worse than before the upgrade: {subject}"));
         assert_eq!(world.history, ORDER[..steps]);
-        (world.spec().image.tag, world.spec().feature_level) = ("1".to_owned(), Some(5));
+        (world.spec().image.tag, world.spec().feature_level) = ("1".to_owned(), Some(20));
         world.settles(Ready, "");
         assert_eq!(world.history[steps], ORDER[steps - 1]);
-        assert_eq!((world.level, world.history.len(), world.other_than("1")), (5, 2 * steps, Vec::new()));
+        assert_eq!((world.level, world.history.len(), world.other_than("1")), (20, 2 * steps, Vec::new()));
     }
 }
 
@@ -139,8 +139,8 @@ fn no_member_stops_while_another_is_down() {
 #[test]
 fn a_version_below_the_feature_level_is_not_rolled_out() {
     let mut world = upgrading("0");
-    world.observed.supported_level = 4;
-    world.settles(Paused, "cannot run at feature level 5");
+    world.observed.supported_level = 19;
+    world.settles(Paused, "cannot run at feature level 20");
     assert!(world.history.is_empty());
 }
 
@@ -199,7 +199,7 @@ fn going_back_restarts_no_running_daemon_while_the_control_plane_is_silent() {
     world.failing.insert("r/basaltd:2".to_owned());
     world.settles(Paused, "worse than before the upgrade: daemon/a");
     world.silent = true;
-    (world.spec().image.tag, world.spec().feature_level) = ("1".to_owned(), Some(5));
+    (world.spec().image.tag, world.spec().feature_level) = ("1".to_owned(), Some(20));
     (0..60).for_each(|_| drop(world.tick(usize::MAX)));
     assert_eq!(world.history, ORDER[..4]);
     world.silent = false;

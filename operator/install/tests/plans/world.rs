@@ -61,7 +61,7 @@ impl World {
         let cluster = parse(json!({"metadata": {"name": "basalt"}, "spec": {
             "image": {"repository": "r", "tag": "1", "pullPolicy": "Never"},
             "sidecars": {"provisioner": "p", "attacher": "a", "resizer": "r", "snapshotter": ""},
-            "memberCount": 3, "featureLevel": 5, "volumeDefaults": {"thin": true}, "daemon": {"pin": true}, "kubeletDir": "/k",
+            "memberCount": 3, "featureLevel": 20, "volumeDefaults": {"thin": true}, "daemon": {"pin": true}, "kubeletDir": "/k",
         }}));
         let observed = Observed {
             cluster,
@@ -72,13 +72,13 @@ impl World {
             pods: Vec::new(),
             control: Err(String::new()),
             memory: Default::default(),
-            supported_level: 6,
+            supported_level: 21,
             now: Timestamp::UNIX_EPOCH,
         };
         let (problems, replicated, failing, history, workloads, pods, pulled) = Default::default();
         let mut world = Self {
             observed,
-            level: 5,
+            level: 20,
             group: Group::default(),
             problems,
             replicated,
@@ -97,7 +97,7 @@ impl World {
         world
     }
 
-    /// Returns a ready cluster of version 1 at level 5, which member 1 leads.
+    /// Returns a ready cluster of version 1 at level 20, which member 1 leads.
     pub(crate) fn installed() -> Self {
         let mut world = Self::new();
         world.settles(ClusterPhase::Ready, "all pods are ready");
@@ -276,7 +276,7 @@ impl World {
         let control = ControlView {
             id: "c1".to_owned(),
             level: self.level,
-            supported_level: 6,
+            supported_level: 21,
             leader: Some(if members.get(&1) == Some(&true) { 1 } else { 2 }),
             members,
             nodes: ["a", "b", "c"].map(str::to_owned).into(),

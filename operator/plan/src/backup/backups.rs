@@ -213,7 +213,6 @@ impl<'a> Pass<'a> {
         let Some(volume) = volume.filter(|volume| volume.lifecycle == Lifecycle::Active) else {
             return Ok(Stage::Lost);
         };
-        self.check_level()?;
         check_key(self.writable(&backup.spec.target)?, volume.key.is_some())?;
         let name = SnapshotName::new(snapshot_name(id)).map_err(|error| Problem::new("Invalid", error))?;
         let create = Mutation::CreateSnapshot {

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use basalt_crds::backup::BackupPhase;
-use basalt_model::{FeatureLevel, Mutation, Snapshot, VolumeId};
+use basalt_model::{Mutation, Snapshot, VolumeId};
 
 use super::backups::{id_of, is_own, snapshot_name};
 use super::restores::import_name;
@@ -38,9 +38,6 @@ impl<'a> Pass<'a> {
 
     /// Asks for the mark once. A recovered control plane may have lost it, and issues another epoch.
     fn mark_expendable(&mut self, base: &Snapshot) {
-        if self.view.level < FeatureLevel::EXPENDABLE {
-            return;
-        }
         let (subject, version) = (base.id.to_string(), base.epoch.to_string());
         let memory = self.earlier.remove(&subject).filter(|it| it.is_busy() || it.version == version);
         let memory = memory.unwrap_or_else(|| Memory::new(&subject, version, None, self.view.uptime));
@@ -68,9 +65,7 @@ impl<'a> Pass<'a> {
             }
         }
         // The control plane deletes a base if that gives room. It does not know what several bases share.
-        if self.view.level >= FeatureLevel::EXPENDABLE {
-            short_of_room.retain(|history| bases.keys().filter(|(_, of)| of == history).count() > 1);
-        }
+        short_of_room.retain(|history| bases.keys().filter(|(_, of)| of == history).count() > 1);
         bases.retain(|(target, history), base| {
             self.writable(target).is_ok() && !short_of_room.contains(history) && self.is_useful(base)
         });

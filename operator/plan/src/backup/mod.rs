@@ -206,15 +206,6 @@ impl<'a> Pass<'a> {
         matches!(snapshot.state, VolumeState::Unavailable { .. } | VolumeState::Faulted { .. })
             && snapshot.placements().any(waits)
     }
-
-    fn check_level(&self) -> Result<(), Problem> {
-        if self.view.level >= FeatureLevel::BACKUPS {
-            return Ok(());
-        }
-        let level = FeatureLevel::BACKUPS.0;
-        let message = format!("backups need feature level {level}: finish the upgrade by raising the level");
-        Err(Problem::new("Unsupported", message))
-    }
 }
 
 fn is_lost(snapshot: &Snapshot) -> bool {

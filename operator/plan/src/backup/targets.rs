@@ -40,8 +40,7 @@ impl<'a> Pass<'a> {
         let node = self.any_node(memory).map_err(|problem| mention_round(target, problem));
         if let Some(Outcome::Probed { folder_id }) = &memory.outcome {
             status.folder_id = status.folder_id.or_else(|| folder_id.clone());
-            let is_upgrading =
-                (FeatureLevel::BACKUPS..FeatureLevel::ENCRYPTED_BACKUPS).contains(&self.view.level);
+            let is_upgrading = self.view.level < FeatureLevel::ENCRYPTED_BACKUPS;
             let message = if is_upgrading && target.spec.key_secret.is_some() {
                 "the store has passed its probe; its key encrypts whole backups only from feature level 21 on"
             } else {

@@ -36,10 +36,6 @@ const FAILURES_MAX: u32 = 6;
 
 impl<'a> Pass<'a> {
     pub(super) fn verifications(&mut self) {
-        // Below this level, a daemon may not know the task.
-        if self.view.level < FeatureLevel::RELEASE_0_3 {
-            return;
-        }
         for target in self.view.targets {
             let subject = format!("verify-{}", uid(&target.metadata));
             let round = annotation(&target.metadata, ROUND_ANNOTATION);
@@ -157,8 +153,7 @@ impl<'a> Pass<'a> {
     /// Returns the write that fails a Backup whose data a restore has just found damaged. Each failure counts
     /// once, so an old one cannot undo a later verification. Only that makes the Backup ready again.
     pub(super) fn pass_on_damage(&self, target: &str, memory: &mut Memory) -> Option<Action> {
-        let (id, damage) =
-            memory.search.damage.take().filter(|_| self.view.level >= FeatureLevel::RELEASE_0_3)?;
+        let (id, damage) = memory.search.damage.take()?;
         let backup = self
             .complete_backups(target)
             .find(|it| id_of(it) == Some(id) && !it.status.as_ref().is_some_and(has_damage))?;

@@ -85,7 +85,7 @@ pub(in crate::web) enum ActionError {
     )]
     NoObject(&'static str),
     #[error(
-        "The control plane is too old to say how the volume was made: restore it as docs/guide/deletion.md \
+        "The control plane does not know how the volume was made: restore it as docs/guide/deletion.md \
          describes."
     )]
     FormerSpecUnknown,

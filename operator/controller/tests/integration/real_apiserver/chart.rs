@@ -20,7 +20,7 @@ use crate::real_apiserver::{apply, client_as, kubectl};
 pub(super) const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/helm/basalt");
 const ALL_OPTIONS: &str = "--set=monitoring.serviceMonitor=true,monitoring.prometheusRule=true,monitoring.dashboards=true,\
     snapshotClass.create=true,deletePodsOfDeadNodes=true,image.pullSecrets={no},storageClass.parameters.thin=false,\
-    controllerNodeSelector.rack=7,members[0].id=1,members[0].node=no,featureLevel=5,trashRetention=0,\
+    controllerNodeSelector.rack=7,members[0].id=1,members[0].node=no,featureLevel=20,trashRetention=0,\
     volumeDefaults.replicas=3,replication.replaceAfter=30m,replication.rebuildBandwidth=100Mi,\
     daemon.checksumMemory=1Gi,daemon.dataScrubRate=0,daemon.polling=busy,\
     kubevirt.storageProfiles={basalt},pods.operator.resources.limits.cpu=2,pods.operator.tolerations[0].key=infra,\

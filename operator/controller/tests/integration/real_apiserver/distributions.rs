@@ -57,7 +57,7 @@ fn pods(objects: &[Value]) -> Vec<Value> {
         pods: Vec::new(),
         control: Err(String::new()),
         memory: Default::default(),
-        supported_level: 5,
+        supported_level: 21,
         now: Timestamp::UNIX_EPOCH,
     };
     observed.cluster.spec.member_count = 1;

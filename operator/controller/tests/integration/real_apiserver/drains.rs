@@ -122,8 +122,8 @@ async fn a_drain_waits_with_a_reason_until_the_node_is_released() {
     let drains = Drains::new(client.clone(), "basalt", "own");
     let mut scene = Scene { fixture, client, control, drains };
 
-    below_its_level_nothing_is_guarded(&mut scene).await;
     a_guard_holds_before_any_decision(&mut scene).await;
+    the_operator_only_marks_nodes(&scene).await;
     kubectl_drain_is_told_why_and_then_ends(&mut scene).await;
     the_release_ends_when_the_guard_runs_again(&mut scene).await;
     a_release_waits_for_the_restart_of_an_upgrade(&mut scene).await;
@@ -135,12 +135,7 @@ async fn a_drain_waits_with_a_reason_until_the_node_is_released() {
     a_future_node_has_capacity(&scene).await;
 }
 
-async fn below_its_level_nothing_is_guarded(scene: &mut Scene) {
-    scene.set_status("bsc/basalt", &json!({"featureLevel": 10}));
-    scene.run("cordon n-1");
-    assert_eq!((scene.pass(true).await, scene.phase()), ("own".into(), String::new()));
-    assert!(scene.run("events --all-namespaces --for=node/n-1").contains("below feature level 11"));
-    scene.run("uncordon n-1");
+async fn the_operator_only_marks_nodes(scene: &Scene) {
     let marks = scene.marks("n-1");
     assert!(
         marks.contains(r#"scale-down-disabled":"true""#) && marks.contains(r#"disrupt":"false""#),
@@ -159,7 +154,7 @@ async fn below_its_level_nothing_is_guarded(scene: &mut Scene) {
 }
 
 async fn a_guard_holds_before_any_decision(scene: &mut Scene) {
-    scene.set_status("bsc/basalt", &json!({"featureLevel": 11}));
+    scene.set_status("bsc/basalt", &json!({"featureLevel": 20}));
     assert_eq!(scene.pass(true).await, format!("{GUARD} own {GUARD}"));
     for pod in [GUARD, "own"] {
         scene.set_status(&format!("pod/{pod}"), &json!({"phase": "Running"}));
@@ -278,7 +273,7 @@ async fn a_budget_replaces_the_hold_of_a_deleted_cluster(scene: &mut Scene, mani
     scene.run(&format!("delete pdb/{GUARD}"));
     apply(&scene.fixture, manifest);
     assert_eq!(scene.pass(true).await, format!("{GUARD} {GUARD}"), "the new one has no level yet");
-    scene.set_status("bsc/basalt", &json!({"featureLevel": 11}));
+    scene.set_status("bsc/basalt", &json!({"featureLevel": 20}));
 }
 
 /// The test plays the provisioner. No Node here has the driver's label.

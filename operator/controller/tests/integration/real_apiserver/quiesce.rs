@@ -36,7 +36,7 @@ async fn the_status_says_what_the_node_has_done() {
     assert_eq!(take("unmounted", Some("freeze"), &[]).await, "");
     kubectl(&fixture, &["annotate", "node/w", "connected.basalt.storage/data=1"]);
     let old = take("old", None, &[]).await;
-    assert!(old.starts_with("False NotSynced") && old.contains("too old"), "{old}");
+    assert!(old.starts_with("False NotSynced") && old.contains("has not started"), "{old}");
     kubectl(&fixture, &["label", "node/w", &format!("{NODE_LABEL}=true")]);
     for (name, mode, states, expected) in [
         ("usual", None, &["Synced"][..], "True Synced"),

@@ -141,9 +141,6 @@ fn the_rules_of_an_earlier_release_are_replaced_without_a_gap() {
     });
     assert_eq!(listed(), before);
     assert_eq!(scene.node.run("nft list tables"), "table inet basalt\n");
-    // A rollback works too.
-    scene.set_as_earlier_release();
-    assert_eq!(scene.pod.enter(connects), [false; 2]);
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use basalt_crds::Volume;
 use basalt_crds::volume::Attachment;
 use basalt_crds::volume::AttachmentState::{self, Attached, Attaching, Detaching};
-use basalt_model::FeatureLevel;
 use basalt_plan::{Intent, Progress, plan_volume};
 use proptest::prelude::*;
 
@@ -141,22 +140,6 @@ fn an_object_that_was_lost_and_applied_again_lists_the_nodes_that_still_write() 
     world.come_to_rest();
     assert_eq!(entries(&world), [("a", Detaching)]);
     assert!(!volume(&world).blank);
-}
-
-#[test]
-fn below_its_feature_level_an_attachment_is_refused_and_can_be_taken_back() {
-    let mut world = World::new();
-    world.control = Control::at_level(1, FeatureLevel::TRASH);
-    world.create_node("n");
-    world.create_volume("v", ReclaimPolicy::Delete);
-    world.come_to_rest();
-    attach(&mut world, "a");
-    world.reconcile_volume("v", Crash::Never);
-    let (_, _, message) = condition(&volume(&world).conditions, "AttachmentsSynced");
-    assert!(message.contains("level 6"), "{message}");
-    attach(&mut world, "");
-    world.come_to_rest();
-    assert_eq!(entries(&world), []);
 }
 
 #[test]

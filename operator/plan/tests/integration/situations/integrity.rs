@@ -1,7 +1,6 @@
 //! Checksums, scrubs and their findings.
 
 use basalt_desired::IntegrityReport;
-use basalt_model::FeatureLevel;
 use basalt_plan::claim_record::VolumeSettings;
 
 use super::*;
@@ -28,25 +27,21 @@ fn report(world: &mut World, found: u64, bad_offsets: &[u64], conflicts: u64) ->
 
 #[test]
 fn an_existing_volume_gains_checksums_only_when_asked_and_keeps_them() {
-    for level in [FeatureLevel(15), FeatureLevel::CHECKSUMS] {
-        let mut world = World::new();
-        world.control = Control::at_level(1, level);
-        world.create_node("n");
-        world.create_volume("v", ReclaimPolicy::Delete);
-        let can = level == FeatureLevel::CHECKSUMS;
-        for (asked, has, is_synced) in [
-            (Some(false), false, true),
-            (None, false, true),
-            (Some(true), can, can),
-            (None, can, true),
-            (Some(false), can, !can),
-        ] {
-            world.change_volume("v", |spec| spec.checksums = asked);
-            world.come_to_rest();
-            let status = volume(&world);
-            let seen = (status.integrity.is_some(), condition(&status.conditions, "Synced").0 == "True");
-            assert_eq!(seen, (has, is_synced), "{asked:?} at level {level}");
-        }
+    let mut world = World::new();
+    world.create_node("n");
+    world.create_volume("v", ReclaimPolicy::Delete);
+    for (asked, has, is_synced) in [
+        (Some(false), false, true),
+        (None, false, true),
+        (Some(true), true, true),
+        (None, true, true),
+        (Some(false), true, false),
+    ] {
+        world.change_volume("v", |spec| spec.checksums = asked);
+        world.come_to_rest();
+        let status = volume(&world);
+        let seen = (status.integrity.is_some(), condition(&status.conditions, "Synced").0 == "True");
+        assert_eq!(seen, (has, is_synced), "{asked:?}");
     }
 }
 

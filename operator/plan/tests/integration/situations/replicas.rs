@@ -191,20 +191,6 @@ fn a_fixed_count_that_the_object_leaves_out_is_kept_and_written_back() {
 }
 
 #[test]
-fn replicas_wait_for_their_feature_level() {
-    let mut world = World::new();
-    world.control = Control::at_level(1, FeatureLevel::ATTACHMENTS);
-    world.create_node("n");
-    world.create_volume("v", ReclaimPolicy::Delete);
-    world.come_to_rest();
-    world.change_volume("v", |spec| spec.replicas = Some(2));
-    world.come_to_rest();
-    let (status, _, message) = condition(&volume(&world).conditions, "Synced");
-    assert!(status == "False" && message.contains("level 7"), "{message}");
-    assert_eq!(volume(&world).phase, Some(VolumePhase::Online));
-}
-
-#[test]
 fn pools_are_in_the_zone_of_their_storage_node_unless_they_name_one() {
     let zone = basalt_crds::ZONE_LABEL;
     let mut world = raised(100);

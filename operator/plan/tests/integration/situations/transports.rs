@@ -4,7 +4,7 @@ use basalt_crds::nvme::DiskDriver;
 use basalt_crds::storage_node::{self, Listener};
 use basalt_crds::vhost::Vhost;
 use basalt_crds::volume::Transport;
-use basalt_model::{Bytes, DiskHealth, DiskObserved, FeatureLevel, NvmeHealth, NvmeReport};
+use basalt_model::{Bytes, DiskHealth, DiskObserved, NvmeHealth, NvmeReport};
 
 use super::*;
 
@@ -123,22 +123,20 @@ fn the_removal_of_the_definitions_closes_no_socket() {
 
 #[test]
 fn a_socket_that_cannot_be_made_says_why() {
-    for (level, nodes, words) in [(8, "x", "there is no StorageNode x"), (7, "n", "level 8")] {
-        let mut world = World::new();
-        world.control = Control::at_level(1, FeatureLevel(level));
-        world.create_node("n");
-        world.create_volume("v", ReclaimPolicy::Delete);
-        world.come_to_rest();
-        ask(&mut world, Some(nodes));
-        world.reconcile_volume("v", Crash::Never);
-        world.control.report(&NodeName::new("n").unwrap());
-        world.reconcile_volume("v", Crash::Never);
-        let (status, reason, message) = condition(&volume(&world).conditions, "SocketsReady");
-        assert!(status == "False" && message.contains(words) && warned(&world, "v", reason), "{message}");
-        world.delete_volume("v");
-        world.come_to_rest();
-        assert!(world.volumes.is_empty());
-    }
+    let mut world = World::new();
+    world.create_node("n");
+    world.create_volume("v", ReclaimPolicy::Delete);
+    world.come_to_rest();
+    ask(&mut world, Some("x"));
+    world.reconcile_volume("v", Crash::Never);
+    world.control.report(&NodeName::new("n").unwrap());
+    world.reconcile_volume("v", Crash::Never);
+    let (status, reason, message) = condition(&volume(&world).conditions, "SocketsReady");
+    assert!(status == "False" && warned(&world, "v", reason), "{message}");
+    assert!(message.contains("there is no StorageNode x"), "{message}");
+    world.delete_volume("v");
+    world.come_to_rest();
+    assert!(world.volumes.is_empty());
 }
 
 #[test]
