@@ -10,17 +10,12 @@ import pytest
 from loopback import Loopback
 from waiting import eventually
 
-# This cluster begins below the feature level of keys.
 TOOL = "nqn.2026-01.storage.basalt:host:kubectl-basalt@anywhere"
 
 
 @pytest.fixture(scope="module")
 def cluster(programs):
-    """A cluster at the feature level of release 0.1.0, which the first test raises."""
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        Loopback(programs, Path(folder), 3, 3, "--initial-feature-level=9") as made,
-    ):
+    with tempfile.TemporaryDirectory() as folder, Loopback(programs, Path(folder), 3, 3) as made:
         with ThreadPoolExecutor() as pool:
             list(pool.map(made.register, (1, 2, 3)))
         yield made
@@ -56,14 +51,10 @@ def reboot(cluster, machine, other):
     check(cluster, "kept", "--check-only", f"--seed={machine}")
 
 
-def test_one_machine_at_a_time_may_stop_below_and_at_the_level_of_cordons(cluster):
+def test_one_machine_at_a_time_may_stop(cluster):
     cluster.ask("create", "volume", "kept", "--size=4Mi", "--replicas=3", f"--allow-host={TOOL}", "--wait")
     reboot(cluster, 1, 2)
-    assert cluster.ask("members", "raise-level", "--dry-run")["changed"]
-    assert cluster.ask("status")["cluster"]["featureLevel"] == 9
-    assert cluster.ask("members", "raise-level")["level"] >= 11
     assert not cluster.ask("members", "raise-level")["changed"]
-    reboot(cluster, 2, 3)
 
 
 def test_data_survives_a_snapshot_a_deletion_and_a_release(cluster):
@@ -107,7 +98,6 @@ def test_hosts_are_added_at_once_and_lose_access_although_growth_is_refused(clus
         return cluster.ask("volumes", "shared")["volumes"][0]["hosts"]
 
     names = [f"nqn.2014-08.org.example:{number}" for number in range(4)]
-    cluster.ask("members", "raise-level")
     cluster.ask("create", "volume", "shared", "--size=1Mi", "--wait")
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda name: cluster.ask("change", "volume", "shared", f"--allow-host={name}"), names))

@@ -205,7 +205,7 @@ def members(*active):
 
 
 def test_without_guards_a_member_that_fails_during_the_drain_holds_the_node_back():
-    installed = {"spec": {}, "status": {"featureLevel": 10, "members": [{"id": 1, "node": "n"}]}}
+    installed = {"spec": {"drainPolicy": "Unguarded"}, "status": {"members": [{"id": 1, "node": "n"}]}}
     answers = {"status": {"problems": []}, "members": {"members": members(True, True, True)}}
     kube = maintenance("stopped", {"node": machine()}, answers=answers, installed=installed)
     record = kube._run
@@ -224,7 +224,7 @@ def test_without_guards_a_member_that_fails_during_the_drain_holds_the_node_back
 
 def test_a_node_that_autoscalers_may_remove_is_guarded_by_its_hold() -> None:
     holds = {"hold.basalt.storage/another": "true"}
-    status = {"featureLevel": 11, "members": [{"id": 1, "node": "n"}]}
+    status = {"members": [{"id": 1, "node": "n"}]}
     installed = {"metadata": {"annotations": holds}, "spec": {}, "status": status}
     answers = {"status": {"problems": ["drain of node n: NodeReleased: it may stop"]}}
     kube = maintenance("stopped", {"node": machine()}, answers=answers, installed=installed)
@@ -265,7 +265,7 @@ def test_without_guards_a_vfio_user_guest_holds_a_running_node_back() -> None:
         volume = {"name": "v", "replicas": 1, "replicaStates": [], "sockets": [socket]}
         answers = {"volumes": {"volumes": [volume]}, "nodes": {"nodes": [{"status": status}]}}
         kube = Canned({STORAGE_NODES: machine()}, answers)
-        installed = {"spec": {"drainPolicy": "Unguarded"}, "status": {"featureLevel": 20}}
+        installed = {"spec": {"drainPolicy": "Unguarded"}, "status": {}}
         return kube_maintenance.Maintenance(kube, machine(), installed).release_obstacle()
 
     assert obstacle() == "the vfio-user guests of the volumes v would lose their disks: stop them"

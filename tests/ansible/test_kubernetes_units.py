@@ -140,7 +140,7 @@ def test_a_member_moves_to_a_free_node_in_the_emptiest_zone():
 
 def test_values_that_an_upgrade_would_lose_are_named():
     before = {
-        "featureLevel": 9,
+        "featureLevel": 20,
         "image": {"tag": "1", "pullPolicy": "Never"},
         "members": [],
         "a": {"b": False},

@@ -21,6 +21,8 @@ use crate::{
 
 /// Type of the condition that the phase sums up. It is the first of the list.
 const READY: &str = "Ready";
+/// Lowest feature level from which pods are upgraded one by one. It guarantees release 0.3.0 or later.
+const LEVEL_MIN: i64 = 20;
 /// Most image-pull pods that one pass creates, and most that it deletes. The next pass continues.
 const PULLS_MAX: usize = 32;
 /// Age at which an image-pull pod that its kubelet rejected is re-created.
@@ -263,11 +265,8 @@ fn zones(observed: &Observed) -> Vec<Action> {
 /// Adds the next step of an upgrade to the plan. Returns the phase and its message.
 fn advance_upgrade(observed: &Observed, workloads: &[Workload], plan: &mut Plan) -> (ClusterPhase, String) {
     let spec = &observed.cluster.spec;
-    if let Some(level) = plan.status.feature_level.filter(|level| *level > observed.supported_level.into()) {
-        return (
-            ClusterPhase::Paused,
-            format!("this version cannot run at feature level {level}: install the newer one again"),
-        );
+    if let Some(why) = plan.status.feature_level.and_then(|level| unsupported_level(level, observed)) {
+        return (ClusterPhase::Paused, why);
     }
     let slots: Vec<Slot<'_>> =
         workloads.iter().flat_map(|workload| units::slots(workload, observed)).collect();
@@ -328,6 +327,19 @@ fn advance_upgrade(observed: &Observed, workloads: &[Workload], plan: &mut Plan)
             )
         }
     }
+}
+
+/// Returns the reason why no pod may be upgraded at a feature level. The chart refuses a low level earlier,
+/// unless it is rendered without the cluster, as by Argo CD.
+fn unsupported_level(level: i64, observed: &Observed) -> Option<String> {
+    let remedy = if level < LEVEL_MIN {
+        "roll back, then follow docs/operate/upgrade.md"
+    } else if level > i64::from(observed.supported_level) {
+        "install the newer one again"
+    } else {
+        return None;
+    };
+    Some(format!("this version cannot run at feature level {level}: {remedy}"))
 }
 
 /// Returns the unit of each slot, and adds their problems to `problems`.

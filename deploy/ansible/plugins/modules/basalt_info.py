@@ -57,7 +57,7 @@ status:
   description: Summary of the cluster, with a line for each problem.
   returned: when gathered
   type: dict
-  sample: {cluster: {name: basalt, featureLevel: 11}, leader: 1, nodes: {total: 3, online: 3}, problems: []}
+  sample: {cluster: {name: basalt, featureLevel: 21}, leader: 1, nodes: {total: 3, online: 3}, problems: []}
 members:
   description: Members of the control plane.
   returned: when gathered

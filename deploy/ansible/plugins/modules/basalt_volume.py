@@ -54,7 +54,7 @@ options:
     choices: [WriteThrough, Unsafe]
   checksums:
     description:
-      - Whether the data has checksums. A new volume has them from feature level 16 on.
+      - Whether the data has checksums. A new volume has them by default.
       - An existing volume gains them while it is in use. They cannot be turned off.
     type: bool
   scrub_interval:

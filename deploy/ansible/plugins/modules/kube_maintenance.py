@@ -70,8 +70,6 @@ from ..module_utils.kube_health import boot_obstacle
 
 # Annotation of a Node. Its value lists `cordon` and `targets`, as far as this module has begun them.
 BEGUN = "basalt.storage/ansible-maintenance"
-# Feature level from which guards hold drains back (docs/internals/drains.md).
-GUARD_LEVEL = 11
 # Prefix of the StorageCluster's annotations that replace the budgets of nodes that autoscalers may remove.
 HOLD_PREFIX = "hold.basalt.storage/"
 # States of a replica that is in sync and in service (`is_usable` in controlplane/model/src/replica_view.rs).
@@ -91,11 +89,7 @@ class Maintenance:
         status = self.cluster.get("status", {})
         self.members = [it["id"] for it in status.get("members", []) if it["node"] == self.name]
         self.is_needed = bool(self.storage or self.members)
-        self.is_guarded = (
-            self.is_needed
-            and status.get("featureLevel", 0) >= GUARD_LEVEL
-            and self.cluster["spec"].get("drainPolicy") != "Unguarded"
-        )
+        self.is_guarded = self.is_needed and self.cluster["spec"].get("drainPolicy") != "Unguarded"
 
     def stop(self) -> Json | None:
         kube, report_after, timeout = self.kube, self.kube.params["report_after"], self.kube.timeout

@@ -50,7 +50,6 @@ from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     Json,
     Service,
     ask,
-    attempt,
     configured_name,
     finish,
     member_cordon,
@@ -112,8 +111,6 @@ def restart(service: Service, member: int | None, params: Json, check_mode: bool
     if check_mode or not changed:
         return changed
     if is_outdated:
-        if service is CONTROL and service.runs_old_program():
-            check_feature_level()
         # A restart of a process is no drain: the hosts of a single replica wait a moment, as in Kubernetes.
         if params["policy"] == "standard" and ask("status")["cluster"]["featureLevel"] >= OUTAGE_LEVEL:
             params = {**params, "policy": "accept-outage"}
@@ -122,20 +119,6 @@ def restart(service: Service, member: int | None, params: Json, check_mode: bool
         service.restart()
     give_back([cordon] if cordon in own_cordons() else [], [service], params["timeout"])
     return True
-
-
-def check_feature_level() -> None:
-    """Refuses a rollback to a program that is too old. It checks the level before it misses other flags."""
-    level = ask("status")["cluster"]["featureLevel"]
-    flags = ("--member-id=1", "--api-listen=127.0.0.1:1", "--peer-listen=127.0.0.1:1")
-    if (
-        "--initial-feature-level must"
-        in attempt(str(CONTROL.program), *flags, f"--initial-feature-level={level}").stderr
-    ):
-        raise BasaltError(
-            f"this version does not support the cluster's feature level {level}, so nothing was restarted:"
-            " run upgrade with the version before"
-        )
 
 
 def release(cordon: str, member: int | None, params: Json) -> None:

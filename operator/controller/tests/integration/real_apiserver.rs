@@ -7,6 +7,7 @@ mod definitions;
 mod distributions;
 mod drains;
 mod events;
+mod floor;
 mod quiesce;
 mod schedules;
 

@@ -144,6 +144,14 @@ fn a_version_below_the_feature_level_is_not_rolled_out() {
     assert!(world.history.is_empty());
 }
 
+#[test]
+fn a_cluster_below_level_20_is_not_rolled_out() {
+    let mut world = upgrading("2");
+    world.level = 19;
+    world.settles(Paused, "cannot run at feature level 19: roll back");
+    assert!(world.history.is_empty());
+}
+
 fn served_by_a(in_sync: &[&str]) -> Vec<ReplicatedVolume> {
     let in_sync = in_sync.iter().map(ToString::to_string).collect();
     vec![ReplicatedVolume {

@@ -1,7 +1,7 @@
 ---
 # meta/argument_specs.yml describes each variable.
 basalt_package_dir: ""
-basalt_cli_version: "{{ basalt_version if basalt_version is version('0.2.0', '>=') else '0.2.0' }}"
+basalt_cli_version: "{{ basalt_version }}"
 basalt_node_settings: {}
 basalt_control_settings: {}
 basalt_listeners: >-

@@ -9,7 +9,7 @@ argument_specs:
         type: str
         default: ""
       basalt_cli_version: &cli_version
-        description: Version of the package basalt-cli. The default is C(basalt_version), and at least 0.2.0.
+        description: Version of the package basalt-cli. The default is C(basalt_version).
         type: str
       basalt_node_settings:
         description: Further settings of C(basaltd node) by the names of its flags, such as C(cores).

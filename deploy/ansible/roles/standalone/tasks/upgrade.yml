@@ -8,6 +8,12 @@
     msg: Basalt is not installed on these hosts. Run the playbook install.
   run_once: true
 
+- name: Refuse a version that the feature level does not allow
+  basalt.storage.standalone_feature_level:
+    check_version: "{{ basalt_version }}"
+  run_once: true
+  delegate_to: "{{ basalt_plan.admin or (basalt_surveys | selectattr('packages') | first).host }}"
+
 - name: Upgrade the command-line tools
   ansible.builtin.import_tasks: packages.yml
   vars:

@@ -156,13 +156,6 @@ fn the_production_values_give_three_members_and_monitoring() {
 }
 
 #[test]
-fn the_account_of_the_daemons_outlasts_a_rollback() {
-    let objects = render(&[]);
-    let account = find(&objects, "ServiceAccount", "basalt-host");
-    assert_eq!(account["metadata"]["annotations"]["helm.sh/resource-policy"], "keep");
-}
-
-#[test]
 fn pods_take_their_values() {
     let objects = render(&[ALL_OPTIONS]);
     let operator = &find(&objects, "Deployment", "basalt-operator")["spec"]["template"]["spec"];

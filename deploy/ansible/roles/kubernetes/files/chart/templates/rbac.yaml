@@ -6,11 +6,6 @@ kind: ServiceAccount
 metadata:
   name: {{ . }}
   namespace: {{ quote $.Release.Namespace }}
-  {{- if eq . "basalt-host" }}
-  # Version 0.1.0 has no such account, and after a rollback its DaemonSets go on naming it: the apiserver fills serviceAccountName from the
-  # deprecated field serviceAccount (Kubernetes, Convert_v1_PodSpec_To_core_PodSpec). Without the account, no pod could be created.
-  annotations: {helm.sh/resource-policy: keep}
-  {{- end }}
 
 {{ include "basalt.role" (list $ (print . "-openshift") . $.Release.Namespace) }}
   # OpenShift's default constraint allows neither a fixed user nor the node's files. Elsewhere this rule has no effect.
