@@ -3,6 +3,7 @@
 //! A commit is unpacked in the cache. Its programs are built there against this tree's compiled dependencies,
 //! and put into images as this tree's are.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
@@ -23,19 +24,13 @@ pub(crate) const RELEASES: [Release; 3] = [
         version: "0.1.0",
         commit: "4ac46f45130f07c189a2af10c9864b994a6f7839",
         more_programs: &[],
-        // Its code uses none of these features.
-        edits: &[
-            (r#"axum = "0.8.9""#, r#"axum = { version = "0.8.9", default-features = false }"#),
-            (r#"-build = "0.14.9""#, r#"-build = { version = "0.14.9", default-features = false }"#),
-            (r#", "tls-native-roots", "zstd""#, ""),
-            (r#", "admission""#, ""),
-        ],
+        edits: &[UNUSED_FEATURES],
     },
     Release {
         version: "0.2.0",
         commit: "b761c91c0ef381648c11b59b7bf891115baa6972",
         more_programs: &["basalt-certificates"],
-        edits: &[(r#"resolver = "1""#, r#"resolver = "3""#)],
+        edits: &[&[(r#"resolver = "1""#, r#"resolver = "3""#)]],
     },
     Release {
         version: "0.3.0",
@@ -43,6 +38,21 @@ pub(crate) const RELEASES: [Release; 3] = [
         more_programs: &["basalt-certificates"],
         edits: &[],
     },
+];
+/// The oldest commit whose stored state must open. It has no chart, and so needs no images.
+const OLDEST: Release = Release {
+    version: "0.0.0",
+    commit: "938e5a4c3ae3729390fd9e64c894a7cff750fd07",
+    more_programs: &[],
+    // Under its own version, its build would share file names with that of 0.1.0.
+    edits: &[UNUSED_FEATURES, &[(r#"version = "0.1.0""#, r#"version = "0.0.0""#)]],
+};
+/// Edits that remove features which the code of 0.1.0 and earlier does not use.
+const UNUSED_FEATURES: &[(&str, &str)] = &[
+    (r#"axum = "0.8.9""#, r#"axum = { version = "0.8.9", default-features = false }"#),
+    (r#"-build = "0.14.9""#, r#"-build = { version = "0.14.9", default-features = false }"#),
+    (r#", "tls-native-roots", "zstd""#, ""),
+    (r#", "admission""#, ""),
 ];
 /// Tools that an earlier node service runs, and this tree's image lacks.
 const FORMER_NODE_TOOLS: &[Requirement] = &[Requirement { program: "nft", package: "nftables" }];
@@ -70,7 +80,13 @@ pub(crate) struct Release {
     /// Programs without an image.
     more_programs: &'static [&'static str],
     /// Replacements in its root manifest, which take from its dependencies the features that ours lack.
-    edits: &'static [(&'static str, &'static str)],
+    edits: &'static [&'static [(&'static str, &'static str)]],
+}
+
+impl Release {
+    fn folder(self) -> Result<PathBuf> {
+        Ok(workspace::cache()?.join("releases").join(self.commit))
+    }
 }
 
 /// Folder of a built release.
@@ -109,7 +125,7 @@ impl PreviousRelease {
     /// Builds a release, unless the cache has it.
     fn ensure(release: Release, progress: Progress) -> Result<Self> {
         let Release { version, commit, .. } = release;
-        let built = Self { version, folder: workspace::cache()?.join("releases").join(commit) };
+        let built = Self { version, folder: release.folder()? };
         let folder = &built.folder;
         let lock = fs::create_dir_all(folder.join("images")).and_then(|()| File::open(folder));
         let _lock = lock
@@ -119,7 +135,7 @@ impl PreviousRelease {
         if !complete.exists() {
             progress.say(&format!("building release {version} in {}, once", folder.display()));
             unpack(workspace::root(), commit, &built.source())?;
-            share_dependencies(&built.source(), release.edits)
+            share_dependencies(&built.source(), &release.edits.concat())
                 .and_then(|()| built.build(release, progress))
                 .with_context(|| format!("cannot build release {version} in {}", folder.display()))?;
             fs::write(&complete, "").with_context(|| format!("cannot write {}", complete.display()))?;
@@ -134,6 +150,10 @@ impl PreviousRelease {
         // reference, "Build Cache"). The crates of the two trees differ in version, and so in their file
         // names.
         command.env("CARGO_BUILD_BUILD_DIR", workspace::target_dir()?).env("CARGO_TARGET_DIR", &target);
+        if release.commit == OLDEST.commit {
+            let names = ["basalt-control", "basaltd", "basalt-operator"];
+            return Programs::of_workspace(command, target.join("debug"), &names, progress).map(drop);
+        }
         let names = [&PRODUCT[..], release.more_programs].concat();
         let programs = Programs::of_workspace(command, target.join("debug"), &names, progress)?;
         packages::ensure(FORMER_NODE_TOOLS, &mut |text| progress.say(text))?;
@@ -157,8 +177,15 @@ pub(crate) fn run() -> Result<()> {
     let progress = Progress::start();
     let latest = PreviousRelease::latest(progress)?;
     PreviousRelease::since(RELEASES[0].version, progress)?;
+    PreviousRelease::ensure(OLDEST, progress)?;
     println!("{}", latest.folder.display());
     Ok(())
+}
+
+/// Returns a JSON map from each version to the folder that `previous-release` builds it in.
+pub(crate) fn folders() -> Result<String> {
+    let all = RELEASES.into_iter().chain([OLDEST]).map(|release| Ok((release.version, release.folder()?)));
+    Ok(serde_json::to_string(&all.collect::<Result<BTreeMap<_, _>>>()?)?)
 }
 
 /// Gives the dependencies of an unpacked release this tree's versions, profile and features.

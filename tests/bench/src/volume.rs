@@ -25,7 +25,7 @@ use crate::bars::Bar;
 use crate::ratio::Ratio;
 use crate::subject::Figures;
 use crate::table::{medians, pairs};
-use cluster::{Cluster, Links, Setup};
+use cluster::{Cluster, Setup};
 use contender::{Contender, Kind};
 
 /// Size of the volume that is read and overwritten.
@@ -40,9 +40,7 @@ const DISK_BYTES: u64 = 64 << 30;
 const COMPARISONS: &[(Kind, Kind)] = &[
     (Kind::Basalt, Kind::Disk),
     (Kind::Basalt, Kind::Spdk),
-    (Kind::Basalt, Kind::ClearLinks),
-    (Kind::ClearLinks, Kind::Spdk),
-    (Kind::ClearLinks, Kind::SpdkApart),
+    (Kind::Basalt, Kind::SpdkApart),
     (Kind::Attached, Kind::SynchronousDisk),
     (Kind::Attached, Kind::Ceph),
 ];
@@ -183,14 +181,11 @@ fn loads(duration: Duration) -> [(&'static str, Load); 5] {
 
 /// Starts all contenders with volumes of these sizes, and fills the first volume of each.
 fn contenders(options: &Options, folder: &Path, replicas: u8, sizes: &[u64]) -> Result<Vec<Contender>> {
-    let basalt = |kind, links| {
-        let cluster = Cluster::start(folder, Setup { nodes: replicas, links, shares_one_core: true })?;
+    let basalt = |kind| {
+        let cluster = Cluster::start(folder, Setup { nodes: replicas, shares_one_core: true })?;
         Contender::basalt(kind, cluster, sizes)
     };
-    let mut all = vec![basalt(Kind::Basalt, Links::Tls)?, basalt(Kind::Attached, Links::Tls)?];
-    if replicas > 1 {
-        all.push(basalt(Kind::ClearLinks, Links::Clear)?);
-    }
+    let mut all = vec![basalt(Kind::Basalt)?, basalt(Kind::Attached)?];
     if let Some(program) = &options.spdk_target {
         let setup = spdk_volumes::Setup { program, huge_dir: &options.huge_dir, folder, replicas, sizes };
         all.push(Contender::spdk(Kind::Spdk, &setup)?);

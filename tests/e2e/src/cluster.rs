@@ -171,7 +171,12 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::apply`].
     pub fn define_resources(&self) -> Result<(), Error> {
-        let definitions = concat!("--filename=", env!("CARGO_MANIFEST_DIR"), "/../../crds/yaml");
+        self.define_resources_of(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")))
+    }
+
+    /// Does the same with the definitions of a source tree.
+    pub(crate) fn define_resources_of(&self, source: &Path) -> Result<(), Error> {
+        let definitions = &format!("--filename={}/crds/yaml", source.display());
         succeeded("kubectl", &self.kubectl(&["apply", "--server-side", definitions], "")?)?;
         for until in basalt_kube::DEFINITION_WAITS {
             succeeded("kubectl", &self.kubectl(&["wait", until, definitions], "")?)?;

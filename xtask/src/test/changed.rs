@@ -244,7 +244,7 @@ mod tests {
                 .join(" ")
         };
         assert_eq!(long_steps("tests/e2e/tests/cluster/main.rs"), "cluster");
-        assert_eq!(long_steps("tests/e2e/tests/fabric/rot.rs"), "replication io-uring");
+        assert_eq!(long_steps("tests/e2e/tests/fabric/rot.rs"), "replication upgrade io-uring");
         assert_eq!(long_steps("tests/e2e/tests/pods/upgrade.rs"), "pods upgrade restore");
         assert_eq!(long_steps("tests/e2e/tests/integration/arm/mod.rs"), "arm");
         assert_eq!(

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use super::changed::Suite;
 use crate::metadata::Metadata;
 use crate::programs::{PROGRAMS_ENV, RELEASED, SHIPPED};
-use crate::{simulate, workspace};
+use crate::{previous_release, simulate, workspace};
 
 /// Test programs of `basalt-e2e` whose scenarios share a cluster.
 pub(crate) const SCENARIO_PROGRAMS: [&str; 3] = ["whole_cluster", "fabric", "pods"];
@@ -278,10 +278,13 @@ fn upgrade() -> Result<[Step; 2]> {
     );
     let scenario = Step::new(
         "upgrade",
-        "pods write while 0.3.0 is upgraded and rolled back, and 0.1.0 is upgraded release by release",
-        vec![Action::Scenarios("pods", Tier::Long)],
+        "each release is stopped and started anew; pods write through rolling upgrades and a rollback",
+        vec![Action::Scenarios("fabric", Tier::Long), Action::Scenarios("pods", Tier::Long)],
     );
-    let scenario = scenario.needs(&["guests", "fixture", "previous-release"]).affected_by(POD_TESTS);
+    let scenario = scenario
+        .needs(&["guests", "fixture", "previous-release"])
+        .affected_by(Inputs::Suites(&[Suite::Fabric, Suite::Pods]));
+    let scenario = scenario.with(&[("BASALT_RELEASES", previous_release::folders()?.into())]);
     let scenario = scenario.with(&programs_environment()?).with(&[("BASALT_PREVIOUS_RELEASE", "1".into())]);
     Ok([build.needs(&["programs"]).affected_by(Inputs::None), Step { load: Load::Alone, ..scenario }])
 }

@@ -9,7 +9,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use basalt_nvmf_tcp::host::{Load, TcpHostOptions, Work, blocking};
 use basalt_reactor::Polling;
 
-use super::cluster::{Cluster, Links, Setup};
+use super::cluster::{Cluster, Setup};
 use crate::cpu_time::Meter;
 use crate::subject::LOAD_CORE;
 
@@ -21,7 +21,7 @@ const RAMP_PER_HOST: Duration = Duration::from_millis(20);
 const DURATION_MIN: Duration = Duration::from_secs(2);
 
 pub(super) fn run(folder: &Path, count: u32, duration: Duration, json: bool) -> Result<()> {
-    let cluster = Cluster::start(folder, Setup { nodes: 3, links: Links::Tls, shares_one_core: true })?;
+    let cluster = Cluster::start(folder, Setup { nodes: 3, shares_one_core: true })?;
     let mut hosts = Vec::new();
     for volume in cluster.create(&vec![VOLUME_BYTES; count as usize], false)? {
         let subject = cluster.subject(&volume)?;

@@ -31,18 +31,10 @@ const CHANGES_AT_ONCE: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const WAIT_LIMIT: Duration = Duration::from_secs(600);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Links {
-    Tls,
-    /// As at feature level 11, which has no checksums either.
-    Clear,
-}
-
 #[derive(Clone, Copy)]
 pub(super) struct Setup {
     /// Number of nodes, and of each volume's replicas.
     pub(super) nodes: u8,
-    pub(super) links: Links,
     /// True if all threads of all daemons run on the targets' core.
     pub(super) shares_one_core: bool,
 }
@@ -79,7 +71,7 @@ impl Cluster {
     pub(super) fn start(parent: &Path, setup: Setup) -> Result<Self> {
         let (owned, runtime, api) = (tempfile::tempdir_in(parent)?, Runtime::new()?, free_address()?);
         let folder = owned.path().canonicalize()?;
-        let member = start_member(&folder, api, setup.links)?;
+        let member = start_member(&folder, api)?;
         let security = Security::Plaintext(Identity::new("bench", Role::Operator, "bench")?);
         let client =
             runtime.block_on(async { Client::new(ClientConfig::new(vec![api.to_string()], security)) })?;
@@ -167,7 +159,7 @@ impl Cluster {
     }
 }
 
-fn start_member(folder: &Path, api: SocketAddr, links: Links) -> Result<Process> {
+fn start_member(folder: &Path, api: SocketAddr) -> Result<Process> {
     let (mut command, peer) = (Command::new(program("basalt-control")?), free_address()?);
     command
         .args(COMMON_FLAGS)
@@ -175,7 +167,6 @@ fn start_member(folder: &Path, api: SocketAddr, links: Links) -> Result<Process>
         .arg(folder.join("control"));
     command.args([format!("--api-listen={api}"), format!("--api-peers=1={api}")]);
     command.args([format!("--peer-listen={peer}"), format!("--peers=1={peer}")]);
-    command.args((links == Links::Clear).then_some("--initial-feature-level=11"));
     start_listening(&mut command, &folder.join("control.log"), api)
 }
 

@@ -17,8 +17,6 @@ use crate::subject::{Figures, Subject};
 pub(super) enum Kind {
     /// With `writeCache: Unsafe`, because SPDK's volumes have no durable writes.
     Basalt,
-    /// The same with links in clear text, and without checksums.
-    ClearLinks,
     /// All replicas in one process.
     Spdk,
     /// A process for each replica.
@@ -34,7 +32,6 @@ impl Kind {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Basalt => "Basalt, Unsafe",
-            Self::ClearLinks => "Basalt, Unsafe, no TLS",
             Self::Spdk => "SPDK",
             Self::SpdkApart => "SPDK in three processes",
             Self::Disk => "fio",

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use basalt_model::VolumeState;
 
-use super::cluster::{Cluster, Links, Setup};
+use super::cluster::{Cluster, Setup};
 use crate::cpu_time::Meter;
 use crate::lines::{self, Line, Part};
 
@@ -19,7 +19,7 @@ pub(super) fn run(folder: &Path, count: u32, json: bool) -> Result<()> {
 }
 
 fn measure((folder, count): &(PathBuf, u32)) -> Result<Vec<Line>> {
-    let mut cluster = Cluster::start(folder, Setup { nodes: 3, links: Links::Tls, shares_one_core: false })?;
+    let mut cluster = Cluster::start(folder, Setup { nodes: 3, shares_one_core: false })?;
     let line = |name, bar, value, unit| {
         eprintln!("measured: {name}: {value:.1} {unit}");
         Line::below(name, bar, value, unit, format!("{count} volumes"))

@@ -13,7 +13,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tokio::runtime::Runtime;
 use uuid::Uuid;
 
-use super::cluster::{Cluster, Links, Setup};
+use super::cluster::{Cluster, Setup};
 use crate::daemon::program;
 use crate::lines::{self, Line, Part};
 use crate::local::output;
@@ -81,8 +81,7 @@ impl Rig {
     /// Compares transactions per second.
     fn compare(&self, nodes: u8, names: [&'static str; 2]) -> Result<Vec<Line>> {
         let folder = tempfile::tempdir_in(&self.folder)?;
-        let cluster =
-            Cluster::start(folder.path(), Setup { nodes, links: Links::Tls, shares_one_core: false })?;
+        let cluster = Cluster::start(folder.path(), Setup { nodes, shares_one_core: false })?;
         let volume = Mounted::new(&cluster, folder.path(), LOG_BYTES + u64::from(self.scale) * SCALE_BYTES)?;
         eprintln!("attached by {}; filling the databases", volume.attachment.method);
         let servers = [Postgres::start(self, &volume.point)?, Postgres::start(self, folder.path())?];

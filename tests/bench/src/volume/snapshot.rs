@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use basalt_nvmf_tcp::host::{Load, Work};
 
-use super::cluster::{Cluster, Links, Setup};
+use super::cluster::{Cluster, Setup};
 use crate::lines::{self, Line, Part};
 
 const VOLUME_BYTES: u64 = 512 << 20;
@@ -17,7 +17,7 @@ pub(super) fn run(folder: &Path, pairs: u32, json: bool) -> Result<()> {
 }
 
 fn measure(&(folder, pairs): &(&Path, u32)) -> Result<Vec<Line>> {
-    let cluster = Cluster::start(folder, Setup { nodes: 3, links: Links::Tls, shares_one_core: true })?;
+    let cluster = Cluster::start(folder, Setup { nodes: 3, shares_one_core: true })?;
     let volume = cluster.create(&[VOLUME_BYTES], true)?.remove(0);
     let subject = cluster.subject(&volume)?;
     let iops = |load: &Load| anyhow::Ok(subject.load(load, false, || Ok(0))?.per_second);

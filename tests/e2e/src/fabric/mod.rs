@@ -19,7 +19,6 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use basalt_identity::{CertificateAuthority, Identity, Role, SubjectName};
 use basalt_kube::Fixture;
-use basalt_model::FeatureLevel;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -75,7 +74,7 @@ pub struct Fabric {
     pub network: Network,
     processes: RefCell<BTreeMap<String, (Command, Child)>>,
     file_systems: Vec<Mount>,
-    _apiserver: Fixture,
+    apiserver: Fixture,
     /// Last, as the other file systems are mounted in it.
     _memory: Option<Mount>,
 }
@@ -86,14 +85,20 @@ impl Fabric {
     /// # Errors
     /// The step that failed.
     pub fn up(network: Network, state: &Path) -> Result<Self> {
-        Self::up_at(network, state, FeatureLevel::SUPPORTED, None)
+        Self::up_with(network, state, None, None)
     }
 
-    /// Starts a cluster at a feature level. It keeps `memory`, a file system at `state`, until its end.
+    /// Starts a cluster of this tree, or of the release that `cargo xtask previous-release` has built in a
+    /// folder. It keeps `memory`, a file system at `state`, until its end.
     ///
     /// # Errors
     /// The step that failed.
-    pub fn up_at(network: Network, state: &Path, level: FeatureLevel, memory: Option<Mount>) -> Result<Self> {
+    pub fn up_with(
+        network: Network,
+        state: &Path,
+        release: Option<&Path>,
+        memory: Option<Mount>,
+    ) -> Result<Self> {
         fs::create_dir(state.join("logs"))?;
         let apiserver = Fixture::start(&state.join("kube"))?;
         let kubeconfig = apiserver.kubeconfig();
@@ -104,11 +109,10 @@ impl Fabric {
             network,
             processes: RefCell::default(),
             file_systems: file_systems.into_iter().collect::<Result<_, _>>()?,
-            _apiserver: apiserver,
+            apiserver,
             _memory: memory,
         };
-        fabric.cluster.define_resources()?;
-        fabric.start_all(&kubeconfig, level)?;
+        fabric.start_all(release)?;
         for node in Node::ALL {
             File::create(fabric.disk(node))?.set_len(u64::from(DISK_MIB) << 20)?;
             let spec = json!({
@@ -233,6 +237,23 @@ impl Fabric {
         Ok(())
     }
 
+    /// Stops every process that runs, and then starts all with this tree's programs and definitions.
+    ///
+    /// # Errors
+    /// A process that does not end, or the step that failed.
+    pub fn stop_and_upgrade(&self) -> Result<()> {
+        // The operator goes first and the members last, as in docs/operate/upgrade.md.
+        for (name, (_, child)) in self.processes.borrow_mut().iter_mut().rev() {
+            if child.try_wait()?.is_none() {
+                kill_process(Pid::from_child(child), Signal::TERM)?;
+            }
+            basalt_wait::until(&format!("{name} has ended"), DEADLINE, || {
+                child.try_wait()?.context("it still runs")
+            })?;
+        }
+        self.start_all(None)
+    }
+
     /// Ends of all logs, for a test that failed.
     #[must_use]
     pub fn diagnosis(&self) -> String {
@@ -248,7 +269,16 @@ impl Fabric {
         Ok(self.cluster.delete(&format!("{kind}.basalt.storage {name}"), DEADLINE)?)
     }
 
-    fn start_all(&self, kubeconfig: &Path, level: FeatureLevel) -> Result<()> {
+    fn start_all(&self, release: Option<&Path>) -> Result<()> {
+        match release {
+            Some(folder) => self.cluster.define_resources_of(&folder.join("source"))?,
+            None => self.cluster.define_resources()?,
+        }
+        let program = |name: &str| match release {
+            Some(folder) => Ok(folder.join("target/debug").join(name)),
+            None => program(name),
+        };
+        let is_new = self.processes.borrow().is_empty();
         let state = self.cluster.state();
         let apis = [1, 2, 3].map(|id| format!("{CONTROL}:700{id}"));
         let control = format!("--control={}", apis.join(","));
@@ -262,9 +292,8 @@ impl Fabric {
                 format!("--peer-listen={CONTROL}:710{id}"),
                 format!("--api-peers={}", by_id(7000)),
                 format!("--peers={}", by_id(7100)),
-                format!("--initial-feature-level={level}"),
             ]);
-            if id == 1 {
+            if id == 1 && is_new {
                 command.env("BASALT_BOOTSTRAP", "true");
             }
             self.start(name, command, self.issue(Role::Member, &id.to_string())?)?;
@@ -277,7 +306,7 @@ impl Fabric {
             self.start(&name, command, self.issue(Role::Node, &name)?)?;
         }
         let mut command = Command::new(program("basalt-operator")?);
-        command.arg(&control).arg("--kubeconfig").arg(kubeconfig);
+        command.arg(&control).arg("--kubeconfig").arg(self.apiserver.kubeconfig());
         self.start("operator", command, self.issue(Role::Operator, "operator")?)?;
         let tls = self.issue(Role::Cli, "admin")?.map(|(name, path)| format!("{name} = {path:?}\n"));
         Ok(fs::write(state.join("kubectl-basalt.toml"), format!("control = {apis:?}\n{}", tls.concat()))?)

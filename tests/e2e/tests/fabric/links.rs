@@ -1,11 +1,10 @@
-//! Bytes on the links between nodes, before and after an upgrade.
+//! Bytes on the links between nodes, and the rotation of their keys.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use basalt_e2e::fabric::{Capture, DEADLINE, Fabric, Node, Writers};
 use basalt_e2e::pods::wait_until;
-use basalt_model::FeatureLevel;
 use serde_json::{Value, json};
 
 use crate::copies;
@@ -13,63 +12,43 @@ use crate::copies;
 /// Time of load after a rekey: longer than the grace period of the former key.
 const LOAD: Duration = Duration::from_secs(4);
 
-/// Raises the level under a volume in use. The capture first finds key and data, which shows that it can.
-pub(crate) fn upgraded(fabric: &Fabric) -> Result<()> {
+/// Captures the links of a volume in use from their first packet on, and through a rotation of their keys.
+pub(crate) fn hidden_and_rotated(fabric: &Fabric) -> Result<()> {
     let (name, capture) = ("rekeyed", Capture::start(fabric.network)?);
     let mut writers = Writers::start(&fabric.volume(name, Writers::SIZE, 3)?)?;
     fabric.apply("Snapshot", name, &json!({"volume": name}))?;
     fabric
         .cluster
         .wait("snapshots", name, DEADLINE, "ready", |object| object["status"]["phase"] == "Ready")?;
-    let (former, clear) = (stored(fabric, Node::ALL[0])?, capture.take());
-    ensure!(shows_key(&clear, &former[0])? && shows_data(&clear), "the capture misses clear text");
+    let former = wait_until("the node has stored the volume and its snapshot", || {
+        let orders = stored(fabric, Node::ALL[0])?;
+        ensure!(orders.len() == 2, "it has {}", orders.len());
+        Ok(orders)
+    })?;
 
-    let epoch = fabric.healthy(name)?["epoch"].take();
-    fabric.cluster.basalt(&["members", "raise-level", &FeatureLevel::SUPPORTED.to_string()])?;
-    for node in Node::ALL {
-        wait_until("all keys are replaced", || {
-            ensure!(
-                stored(fabric, node)?.iter().all(|order| order["authenticated"] == true),
-                "not on {node}"
-            );
-            Ok(())
-        })?;
-    }
-    // A daemon stores a key before it uses it.
-    let is_rekeyed = |object: &Value| object["status"]["epoch"] != epoch;
-    fabric.cluster.wait("volumes", name, DEADLINE, "at a new epoch", is_rekeyed)?;
-    fabric.healthy(name)?;
-    eprintln!("rekey: hosts waited {:.2?}", writers.go_on()?);
-    // Packets from before the rekey may still be on their way to the capture.
-    writers.go_on()?;
-    let (switch, began) = (capture.take(), Instant::now());
-    // A volume that is made now has authenticated links from its first packet on.
-    let other = Writers::start(&fabric.volume("born-safe", Writers::SIZE, 3)?)?;
+    let said = fabric.cluster.basalt(&["keys", "rotate-links", name, "--wait"])?;
+    ensure!(said.contains("2 link keys rotated"), "{said}");
+    let orders = wait_until("the volume and its snapshot have new keys", || {
+        let now = stored(fabric, Node::ALL[0])?;
+        ensure!(now.iter().all(|new| former.iter().all(|old| old["key"] != new["key"])), "not yet");
+        Ok(now)
+    })?;
+    let versions = |orders: &[Value]| orders.iter().filter_map(|order| order["set_version"].as_u64()).max();
+    ensure!(versions(&orders) == versions(&former), "the rotation has changed an in-sync set");
+    eprintln!("rotation: hosts waited {:.2?}", writers.go_on()?);
+    let began = Instant::now();
     while began.elapsed() < LOAD {
         writers.go_on()?;
     }
-    other.stop()?;
-    let (orders, packets) = (stored(fabric, Node::ALL[0])?, capture.take());
+
+    let (packets, written) = (capture.take(), writers.stop()?);
     ensure!(packets.iter().map(Vec::len).sum::<usize>() > 1 << 20, "the capture misses the writes");
+    ensure!(shows_data(std::slice::from_ref(&written)), "the search misses clear text");
     ensure!(!shows_data(&packets), "a link shows data");
-    ensure!(orders.len() == 3, "{} volumes and snapshots are replicated", orders.len());
-    for order in &orders {
-        ensure!(order["key"] != former[0]["key"], "a key that has travelled is still in use");
-        ensure!(!shows_key(&switch, order)? && !shows_key(&packets, order)?, "a link shows its key");
+    for order in former.iter().chain(&orders) {
+        ensure!(!shows_key(&packets, order)?, "a link shows its key");
     }
-    let versions = |orders: &[Value]| orders.iter().filter_map(|order| order["set_version"].as_u64()).max();
-    ensure!(versions(&orders) == versions(&former), "the rekey has changed an in-sync set");
-    let said = fabric.cluster.basalt(&["keys", "rotate-links", name, "--wait"])?;
-    ensure!(said.contains("2 link keys rotated"), "{said}");
-    wait_until("the volume and its snapshot have new keys", || {
-        let is_kept = |new: &&Value| orders.iter().any(|old| old["key"] == new["key"]);
-        let now = stored(fabric, Node::ALL[0])?;
-        ensure!(now.iter().filter(is_kept).count() == 1 && versions(&now) == versions(&former), "not yet");
-        Ok(())
-    })?;
-    eprintln!("rotation: hosts waited {:.2?}", writers.go_on()?);
-    fabric.delete("volumes", "born-safe")?;
-    copies::compare(fabric, name, &writers.stop()?)?;
+    copies::compare(fabric, name, &written)?;
     fabric.delete("snapshots", name)?;
     fabric.delete("volumes", name)
 }

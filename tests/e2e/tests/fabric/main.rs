@@ -10,6 +10,7 @@ mod limits;
 mod links;
 mod linux;
 mod recovery;
+mod releases;
 mod rot;
 mod storms;
 
@@ -21,13 +22,9 @@ use basalt_e2e::fabric::{Fabric, Network};
 use basalt_e2e::guest::{Image, Kernel};
 use basalt_e2e::harness::{self, Scenario};
 use basalt_e2e::mounts::Mount;
-use basalt_model::FeatureLevel;
-
-const UPGRADE: &str = "links_get_new_keys_under_load_and_then_show_nothing";
 
 const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
-    // First, as it needs a cluster that begins below the level of authenticated links.
-    (UPGRADE, links::upgraded),
+    ("links_show_nothing_and_get_new_keys_under_load", links::hidden_and_rotated),
     ("a_volume_gains_replicas_and_outlives_its_nodes", storms::short),
     ("nightly_linux_6_12_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_12)),
     ("nightly_linux_6_1_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_1)),
@@ -54,20 +51,22 @@ fn main() -> Result<ExitCode> {
     if !harness::is_to_run() {
         return Ok(ExitCode::SUCCESS);
     }
+    if let Ok(folders) = std::env::var(releases::ENV) {
+        return releases::run(Network::enter()?, &folders);
+    }
     let is_nightly = std::env::args().any(|word| word.ends_with("ignored"));
     // Only nightly scenarios have a guest.
     if is_nightly {
         Image::ensure(&mut |text| eprintln!("{text}"))?;
     }
     let network = Network::enter()?;
-    let up = |state: &Path, first: &str| {
+    let up = |state: &Path, _: &str| {
         // A scenario that failed may have left a fault behind.
         network.heal()?;
         std::fs::create_dir(state)?;
         // The quick scenarios run beside builds, which can hold a sync up until a healthy replica is dropped.
         let memory = (!is_nightly).then(|| Mount::in_memory(state, 1024)).transpose()?;
-        let level = if first == UPGRADE { FeatureLevel::MAINTENANCE } else { FeatureLevel::SUPPORTED };
-        Fabric::up_at(network, state, level, memory)
+        Fabric::up_with(network, state, None, memory)
     };
     Ok(harness::run(SCENARIOS, up, |scenario, fabric| scenario(fabric), Fabric::diagnosis))
 }

@@ -31,10 +31,8 @@ use basalt_e2e::pods::{Pods, releases, wait_until};
 
 type Scenario = harness::Scenario<Pods>;
 
-/// Scenario that needs a cluster of feature level 5, and leaves one of the highest.
-const UPGRADE: &str = "an_upgrade_under_io_raises_the_level_last";
 const SCENARIOS: &[(&str, Scenario)] = &[
-    (UPGRADE, upgrade::between_levels),
+    ("an_upgrade_under_io_restarts_the_pods_in_order", upgrade::in_order),
     ("the_plugin_needs_only_a_kubeconfig", |pods| leaves_nothing(pods, plugin::with_a_kubeconfig)),
     ("the_firewall_keeps_pods_from_the_listeners", |pods| leaves_nothing(pods, firewall::keeps_pods_out)),
     ("data_follows_its_pod", |pods| leaves_nothing(pods, failover::deleted_and_cordoned)),
@@ -127,9 +125,7 @@ fn main() -> ExitCode {
         });
         return if codes == [ExitCode::SUCCESS; 2] { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
-    let up = |state: &Path, first: &str| {
-        Pods::up(state, if first == UPGRADE { &["--set=featureLevel=5", "--no-example"] } else { &[] })
-    };
+    let up = |state: &Path, _: &str| Pods::up(state, &[]);
     harness::run(SCENARIOS, up, |scenario, pods| scenario(pods), Pods::diagnosis)
 }
 

@@ -16,29 +16,17 @@ const PODS: &str = "/api/v1/namespaces/basalt/pods";
 /// Longest wait of a host for the restart of its daemon.
 const STALL_MAX: Duration = Duration::from_secs(5);
 
-/// Upgrades a cluster of feature level 5 to another image tag and the highest level, while a host writes.
-pub(super) fn between_levels(pods: &Pods) -> Result<()> {
-    ensure!(status(pods)?["featureLevel"] == 5, "the cluster was not founded at level 5");
-    pods.tag_images("next")?;
+/// Upgrades to another image tag while a host writes.
+pub(super) fn in_order(pods: &Pods) -> Result<()> {
     let host = Host::start(pods)?;
-    upgrade(pods, "image.tag=next,featureLevel=null")?;
-    let mut at_rise = None;
-    wait_until("the upgrade is done", || {
-        let status = status(pods)?;
-        if status["featureLevel"] != 5 && at_rise.is_none() {
-            at_rise = Some(outdated(pods, "next")?);
-        }
-        ensure!(status["phase"] == "Ready" && status["version"] == "next", "{status}");
-        Ok(())
-    })?;
-    ensure!(at_rise == Some(Vec::new()), "the level was not raised last: {at_rise:?}");
+    to_tag(pods, "next")?;
+    let left = outdated(pods, "next")?;
+    ensure!(left.is_empty(), "not upgraded: {left:?}");
     let order = restarts(pods)?;
     // Events are best effort, so a part may be missing.
     let mut wanted = ["member", "daemon", "csi-controller", "csi-node"].into_iter();
     ensure!(order.len() > 2 && order.iter().all(|part| wanted.any(|next| next == part)), "{order:?}");
-    host.finish()?;
-    // Claims work from this level on: `up` adds and verifies its example.
-    pods.xtask(&["up", "--pods", "--detach"])
+    host.finish()
 }
 
 /// Upgrades to another tag of the same build.
@@ -208,8 +196,7 @@ fn restarts(pods: &Pods) -> Result<Vec<String>> {
     Ok(parts)
 }
 
-/// Writer of records that is let in by `allowedHosts`, since level 5 has no attachments. Its device is from
-/// its node's initiator.
+/// Writer of records that is let in by `allowedHosts`. Its device is from its node's initiator.
 struct Host<'a> {
     pods: &'a Pods,
     /// Command line of `records`, with `$0` for the verb.
@@ -220,8 +207,8 @@ struct Host<'a> {
 impl<'a> Host<'a> {
     const NODE: &'static str = "node-2";
     /// Name of the volume and of the ledger.
-    const NAME: &'static str = "level-5";
-    const NQN: &'static str = "nqn.2014-08.org.example:level-5";
+    const NAME: &'static str = "plain-host";
+    const NQN: &'static str = "nqn.2014-08.org.example:plain-host";
 
     fn start(pods: &'a Pods) -> Result<Self> {
         // The host knows one path, and its stall is that of a daemon's restart.
