@@ -265,20 +265,19 @@ mod tests {
     }
 
     #[test]
-    fn a_new_volume_that_no_node_would_format_is_given_up() {
+    fn a_faulted_volume_is_given_up_only_if_it_was_never_in_use() {
         let fails = |part: &str, field: &str, value| {
             let mut volume = json!({
                 "metadata": {"generation": 1, "uid": "own"},
                 "spec": {"size": "1Gi"},
-                "status": {"phase": "Online", "ownerUid": "own"},
+                "status": {"phase": "Faulted", "ownerUid": "own"},
             });
             volume[part][field] = value;
             failure(&serde_json::from_value(volume).unwrap()).is_some()
         };
-        assert!(fails("status", "blank", json!(false)));
-        assert!(!fails("status", "blank", json!(true)));
+        assert!(fails("status", "blank", json!(true)));
+        assert!(!fails("status", "phase", json!("Online")));
         assert!(!fails("status", "ownerUid", json!("earlier")));
-        assert!(!fails("spec", "source", json!({"snapshot": "s"})));
         assert!(!fails("spec", "allowedHosts", json!(["*"])));
     }
 }
