@@ -31,19 +31,20 @@ def check(version: str) -> None:
     try:
         level = ask("status")["cluster"]["featureLevel"]
     except BasaltError:
-        # A rollback must be able to bring a failed control plane back. Nothing that runs stops without a cordon.
+        # A rollback must be able to bring a failed control plane back.
+        # Nothing that runs is stopped without a cordon, which needs an answer too.
         return
     if level < min(RELEASES):
         raise BasaltError(
-            f"the cluster is at feature level {level}, and a rolling upgrade needs release 0.3.0 at level 20, "
-            "so nothing was changed: upgrade release by release to 0.3.0, with the collection of each and "
-            "basalt_raise_feature_level, or stop the cluster and start it with this release, as "
+            f"the cluster is at feature level {level}, and a rolling upgrade needs release 0.3.0 at "
+            "level 20, so nothing was changed: upgrade release by release to 0.3.0, with the collection of "
+            "each and basalt_raise_feature_level, or stop the cluster and start it with this release, as "
             "docs/operate/upgrade.md says"
         )
     if tuple(map(int, re.findall(r"\d+", version))) < RELEASES[min(level, max(RELEASES))]:
         raise BasaltError(
-            f"version {version} does not support the cluster's feature level {level}, so nothing was changed: "
-            "set basalt_version to the version that runs, or to a newer one"
+            f"version {version} does not support the cluster's feature level {level}, so nothing was "
+            "changed: set basalt_version to the version that runs, or to a newer one"
         )
 
 
