@@ -1,84 +1,119 @@
-//! Audit: the complete Backups of a target are looked up in its store in turn, so that none says `Ready`
-//! without being there. The cost is the same for any number of them.
+//! Audit: the complete Backups of a target are looked up in its store in turn, so that a Backup does not
+//! stay `Ready` after the store has lost it. The rate of lookups does not depend on the number of Backups.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_calls::{Outcome, Task};
+use basalt_calls::{BackupInfo, Outcome, Task};
 use basalt_crds::backup::BackupPhase;
 use basalt_crds::{Backup, BackupTarget};
 
 use super::backups::{id_of, needs_plan, readiness, was_complete};
 use super::targets::{is_ready, run};
 use super::verification::has_damage;
-use super::{Action, Memory, Pass, Problem, is_deleted, name, uid};
+use super::{Action, Answer, Attempts, Job, Pass, Problem, State, is_deleted, name, uid};
 
-/// Pause after a Backup whose status was right. After a wrong one the next follows at once.
+/// Pause after a Backup whose status was right. After a wrong status, the next lookup follows at once.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Position of an audit.
-#[derive(Default)]
-pub(super) struct Audit {
-    /// UID of the Backup that the answers are about.
-    current: String,
-    /// True if its status was wrong.
-    was_wrong: bool,
+/// Result of a lookup in the store.
+type Found = Result<Box<BackupInfo>, Problem>;
+
+/// State of a target's audit.
+pub(super) enum Audit {
+    /// The target has no Backup to audit.
+    Idle,
+    /// The Backup with the UID `current` is looked up.
+    LookingUp { current: String },
+    /// The lookup has ended, and the Backup's status is corrected if it is wrong.
+    Answered { current: String, found: Found, was_wrong: bool },
+}
+
+impl Audit {
+    pub(super) fn record(&mut self, answer: Answer) {
+        let Self::LookingUp { current } = self else { return };
+        let found = match answer {
+            Answer::Finished(Outcome::Backup(info)) => Ok(info),
+            Answer::Failed(problem) | Answer::Silent(problem) => Err(problem),
+            _ => return,
+        };
+        *self = Self::Answered { current: std::mem::take(current), found, was_wrong: false };
+    }
+
+    fn current(&self) -> Option<&str> {
+        match self {
+            Self::Idle => None,
+            Self::LookingUp { current } | Self::Answered { current, .. } => Some(current.as_str()),
+        }
+    }
 }
 
 impl Pass<'_> {
     pub(super) fn audits(&mut self) {
         for target in self.view.targets {
             let subject = format!("audit-{}", uid(&target.metadata));
-            let mut memory = self.earlier.remove(&subject).unwrap_or_default();
-            let action = if memory.is_busy() { None } else { self.audit(target, &subject, &mut memory) };
-            self.propose(&subject, memory, action);
+            let Job { mut attempts, state } = self.earlier.remove(&subject).unwrap_or_default();
+            let mut audit = if let State::Audit(audit) = state { audit } else { Audit::Idle };
+            let action = if attempts.is_busy() {
+                None
+            } else {
+                self.audit(target, &subject, &mut audit, &mut attempts)
+            };
+            self.propose(&subject, attempts, State::Audit(audit), action);
         }
     }
 
-    fn audit(&self, target: &Arc<BackupTarget>, job: &str, memory: &mut Memory) -> Option<Action> {
+    fn audit(
+        &self,
+        target: &Arc<BackupTarget>,
+        job: &str,
+        audit: &mut Audit,
+        attempts: &mut Attempts,
+    ) -> Option<Action> {
         let all =
             self.view.backups.iter().filter(|it| it.spec.target == name(&target.metadata) && is_audited(it));
-        if let Some(backup) = all.clone().find(|it| uid(&it.metadata) == memory.audit.current) {
-            if memory.outcome.is_none() && memory.problem.is_none() {
+        if let Some(backup) = all.clone().find(|it| Some(uid(&it.metadata)) == audit.current()) {
+            let Audit::Answered { found, was_wrong, .. } = audit else {
                 let task = Task::Describe { id: id_of(backup)? };
-                return run(target, self.any_node(memory).ok()?, job.to_owned(), task).ok();
-            }
-            if let Some(write) = self.correction(target, backup, memory) {
-                memory.audit.was_wrong = true;
+                return run(target, self.any_node(attempts).ok()?, job.to_owned(), task).ok();
+            };
+            if let Some(write) = self.correction(target, backup, found) {
+                *was_wrong = true;
                 return Some(write);
             }
         }
         let uids = all.map(|it| uid(&it.metadata));
-        let next = uids.min_by_key(|uid| (*uid <= memory.audit.current.as_str(), *uid));
-        let pause = if memory.audit.was_wrong { Duration::ZERO } else { AUDIT_INTERVAL };
-        memory.succeed(self.view.uptime);
-        (memory.outcome, memory.due) = (None, self.view.uptime + pause);
-        memory.audit = Audit { current: next.unwrap_or_default().to_owned(), was_wrong: false };
+        let next = uids.min_by_key(|uid| (Some(*uid) <= audit.current(), *uid));
+        let was_wrong = matches!(audit, Audit::Answered { was_wrong: true, .. });
+        attempts.succeed(self.view.uptime);
+        attempts.due = self.view.uptime + if was_wrong { Duration::ZERO } else { AUDIT_INTERVAL };
+        *audit = next.map_or(Audit::Idle, |next| Audit::LookingUp { current: next.to_owned() });
         None
     }
 
-    /// Returns the write of the store's verdict. Any other failure proves nothing about its content.
-    fn correction(&self, target: &BackupTarget, backup: &Arc<Backup>, memory: &Memory) -> Option<Action> {
+    /// Returns the write that corrects a Backup's status. Only "not found" and "damaged" fail the Backup,
+    /// because other failures say nothing about the store's content.
+    fn correction(&self, target: &BackupTarget, backup: &Arc<Backup>, found: &Found) -> Option<Action> {
         let status = backup.status.clone()?;
         let is_plain = status.conditions.iter().any(|it| it.reason == "Ready");
-        let (phase, state) = match &memory.outcome {
-            Some(Outcome::Backup(_)) => (BackupPhase::Ready, readiness(&status, memory)),
-            _ if memory.has(Problem::NOT_FOUND) => {
+        let (phase, state) = match found {
+            Ok(info) => (BackupPhase::Ready, readiness(&status, Some(info.as_ref()))),
+            Err(problem) if problem.reason == Problem::NOT_FOUND => {
                 let message = "its target no longer has it: check the target's URL and endpoint, put the store's \
                     objects back, or delete this Backup";
                 (BackupPhase::Failed, Problem::new(Problem::NOT_FOUND, message))
             }
-            _ if memory.has(Problem::DAMAGED) => (BackupPhase::Failed, memory.problem.clone()?),
-            _ if memory.has(Problem::NO_KEY) && is_plain => {
+            Err(problem) if problem.reason == Problem::DAMAGED => (BackupPhase::Failed, problem.clone()),
+            Err(problem) if problem.reason == Problem::NO_KEY && is_plain => {
                 let message = "it is complete, but cannot be restored until the Secret of its target's \
                     spec.keySecret has the backup key of that time";
                 (BackupPhase::Ready, Problem::new("Ready", message))
             }
-            _ if !is_ready(target) && is_plain => {
+            Err(_) if !is_ready(target) && is_plain => {
                 let message = "it was complete, but may be gone: its BackupTarget cannot be read";
                 (BackupPhase::Ready, Problem::new("Ready", message))
             }
-            _ => return None,
+            Err(_) => return None,
         };
         let said = status.conditions.iter().find(|it| it.reason == state.reason);
         let is_known = said.is_some_and(|it| it.reason != "Ready" || it.message == state.message);

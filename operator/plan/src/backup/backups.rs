@@ -1,37 +1,63 @@
-//! The way of a `Backup` to its store: id, snapshot, turn, job.
+//! Upload of a `Backup`: it gets an id and a snapshot, waits for its turn, and is sent by a node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use basalt_calls::{BackupId, BackupInfo, Outcome, Task};
+use basalt_calls::{BackupId, BackupInfo, BackupWrap, Outcome, Task};
 use basalt_crds::backup::{BACKUP_ID_ANNOTATION, BackupPhase, READY_WITH_HOLES};
 use basalt_crds::{Backup, BackupStatus, Conditions, FINALIZER, format_bytes};
 use basalt_model::{Lifecycle, Mutation, NodeName, Snapshot, SnapshotName, Volume, VolumeId, VolumeState};
 use serde_json::json;
 
+use super::deletion::Deletion;
 use super::targets::{check_key, run};
 use super::verification::VERIFIED;
 use super::{
-    Action, Change, Memory, ORIGIN_ANNOTATION, Object, Pass, Problem, internal_owner, is_deleted, is_lost,
-    name, time, uid, why_expended,
+    Action, Answer, Attempts, Change, Job, ORIGIN_ANNOTATION, Object, Pass, Problem, Reply, State,
+    internal_owner, is_deleted, is_lost, name, time, uid, why_expended,
 };
 use crate::draft::READY;
 use crate::events;
 
 /// Maximum number of backups and deletions that one node is asked for; further ones are queued. Jobs that
-/// wait on the node do not count, so that a small backup gets there and can pass them.
+/// wait on the node do not count, so that a small backup reaches the node and can overtake them.
 const NODE_JOBS_MAX: usize = 4;
 /// Number of failures from which a backup lets later ones go first while it backs off.
 const FAILURES_IN_TURN: u32 = 3;
 
-/// State of a backup that nothing blocks.
+/// State of a Backup's upload.
+pub(super) enum Upload {
+    /// The store is not known to have the backup.
+    Unpublished,
+    /// The data key is wrapped for this attempt. The next attempt wraps it again, with the key of that time.
+    Keyed(BackupWrap),
+    /// The store has the backup, and the status has yet to show that.
+    Published(Box<BackupInfo>),
+}
+
+impl Upload {
+    pub(super) fn record(&mut self, answer: Answer) {
+        match answer {
+            Answer::Reply(Reply::Wrapped(wrap)) => *self = Self::Keyed(wrap),
+            Answer::Finished(Outcome::Backup(info)) => *self = Self::Published(info),
+            Answer::Failed(_) => *self = Self::Unpublished,
+            _ => (),
+        }
+    }
+
+    fn published(&self) -> Option<&BackupInfo> {
+        if let Self::Published(info) = self { Some(info.as_ref()) } else { None }
+    }
+}
+
+/// Next step of a backup that nothing blocks.
 enum Stage {
     /// An action comes before any data is sent.
     Preparing(&'static str, Action),
     Sending(Action),
     Complete,
     Lost,
-    /// Its snapshot has given way to writes, or its store has lost it.
+    /// A pool has deleted the snapshot to make room for writes, or the store has lost the backup.
     Failed(Problem),
 }
 
@@ -40,25 +66,27 @@ impl<'a> Pass<'a> {
         let mut open: Vec<_> = self.view.backups.iter().filter(|backup| needs_plan(backup)).collect();
         // Turns are taken in this order.
         open.sort_by_cached_key(|backup| {
-            let has_turn = self.earlier.get(uid(&backup.metadata)).is_some_and(|memory| memory.has_turn);
+            let has_turn = self.earlier.get(uid(&backup.metadata)).is_some_and(|job| job.attempts.has_turn());
             let taken = id_of(backup).and_then(|id| self.snapshot_of(backup, id)).map(|it| it.created);
             (!has_turn, is_deleted(&backup.metadata), taken, name(&backup.metadata).to_owned())
         });
         let mut named: Option<BTreeSet<BackupId>> = None;
         for backup in open {
-            let mut memory = self.recall(&backup.metadata, &backup.spec.target);
-            let action = if is_deleted(&backup.metadata) {
+            let Job { mut attempts, state } = self.recall(&backup.metadata, &backup.spec.target);
+            let (action, state) = if is_deleted(&backup.metadata) {
                 let live = self.view.backups.iter().filter(|other| !is_deleted(&other.metadata));
                 let named = named.get_or_insert_with(|| live.filter_map(|other| id_of(other)).collect());
-                self.delete(backup, named, &mut memory)
+                let deletion = if let State::Deletion(it) = state { it } else { Deletion::Unchecked };
+                (self.delete(backup, named, &deletion, &mut attempts), State::Deletion(deletion))
             } else {
-                self.make(backup, &mut memory)
+                let upload = if let State::Upload(it) = state { it } else { Upload::Unpublished };
+                (self.make(backup, &upload, &mut attempts), State::Upload(upload))
             };
-            self.propose(uid(&backup.metadata), memory, action);
+            self.propose(uid(&backup.metadata), attempts, state, action);
         }
     }
 
-    fn make(&mut self, backup: &'a Arc<Backup>, memory: &mut Memory) -> Option<Action> {
+    fn make(&mut self, backup: &'a Arc<Backup>, upload: &Upload, attempts: &mut Attempts) -> Option<Action> {
         let mut status = backup.status.clone().unwrap_or_default();
         let id = id_of(backup).map_or_else(|| self.new_id(backup), Ok);
         if let Some(write) = id.as_ref().ok().and_then(|id| self.mark(backup, *id)) {
@@ -66,12 +94,12 @@ impl<'a> Pass<'a> {
         }
         status.backup_id = id.as_ref().ok().map(ToString::to_string);
         status.volume = status.volume.or_else(|| backup.spec.volume.clone());
-        status.failures = memory.failures;
-        let stage = id.and_then(|id| self.stage(backup, id, &mut status, memory));
-        let (phase, state, action) = match (stage, memory.problem.clone()) {
+        status.failures = attempts.failures;
+        let stage = id.and_then(|id| self.stage(backup, id, &mut status, upload, attempts));
+        let (phase, state, action) = match (stage, attempts.problem.clone()) {
             (Ok(Stage::Complete), _) => {
                 status.failures = 0;
-                (BackupPhase::Ready, readiness(&status, memory), None)
+                (BackupPhase::Ready, readiness(&status, upload.published()), None)
             }
             (Ok(Stage::Lost), _) => {
                 let message =
@@ -85,7 +113,7 @@ impl<'a> Pass<'a> {
             (Ok(Stage::Preparing(step, action)), None) => {
                 (BackupPhase::Pending, Problem::new("Creating", step), Some(action))
             }
-            (Ok(Stage::Sending(action)), None) if memory.is_parked() => {
+            (Ok(Stage::Sending(action)), None) if attempts.is_parked() => {
                 (BackupPhase::Pending, queued(), Some(action))
             }
             (Ok(Stage::Sending(action)), None) => {
@@ -165,9 +193,10 @@ impl<'a> Pass<'a> {
         backup: &'a Backup,
         id: BackupId,
         status: &mut BackupStatus,
-        memory: &mut Memory,
+        upload: &Upload,
+        attempts: &mut Attempts,
     ) -> Result<Stage, Problem> {
-        match (status.phase, &memory.outcome) {
+        match (status.phase, upload.published()) {
             (Some(BackupPhase::Ready), _) => return Ok(Stage::Complete),
             (Some(BackupPhase::Failed), _) => {
                 let said = [Problem::EXPENDED, Problem::NOT_FOUND, Problem::DAMAGED].into_iter().find_map(
@@ -178,7 +207,7 @@ impl<'a> Pass<'a> {
                 );
                 return Ok(said.map_or(Stage::Lost, Stage::Failed));
             }
-            (_, Some(Outcome::Backup(info))) => {
+            (_, Some(info)) => {
                 complete(status, info);
                 return Ok(Stage::Complete);
             }
@@ -193,18 +222,18 @@ impl<'a> Pass<'a> {
             let is_right = |snapshot| status.snapshot_id.is_some() || self.history_of(snapshot) == id.history;
             match self.snapshot_of(backup, id) {
                 Some(snapshot) if is_right(snapshot) && !is_lost(snapshot) => {
-                    return self.send(backup, id, snapshot, status, memory);
+                    return self.send(backup, id, snapshot, status, upload, attempts);
                 }
                 None if status.snapshot_id.is_none() && backup.spec.volume.is_some() => {
                     return self.take_snapshot(backup, id);
                 }
-                _ if status.node.is_none() || memory.has(Problem::NOT_FOUND) => return Ok(Stage::Lost),
+                _ if status.node.is_none() || attempts.has(Problem::NOT_FOUND) => return Ok(Stage::Lost),
                 // The job may have ended before the snapshot was lost.
                 _ => (),
             }
         }
         let target = self.target(&backup.spec.target)?;
-        let action = run(target, self.any_node(memory)?, job_name(backup), Task::Describe { id })?;
+        let action = run(target, self.any_node(attempts)?, job_name(backup), Task::Describe { id })?;
         Ok(Stage::Preparing("the backup is being looked up in the store", action))
     }
 
@@ -230,7 +259,8 @@ impl<'a> Pass<'a> {
         id: BackupId,
         snapshot: &Snapshot,
         status: &mut BackupStatus,
-        memory: &mut Memory,
+        upload: &Upload,
+        attempts: &mut Attempts,
     ) -> Result<Stage, Problem> {
         status.snapshot_id = Some(snapshot.id.to_string());
         status.volume = Some(snapshot.volume.to_string());
@@ -242,19 +272,20 @@ impl<'a> Pass<'a> {
         (status.taken_at, status.size) = (time(taken_at_ms), Some(format_bytes(snapshot.size.0)));
         let target = self.writable(&backup.spec.target)?;
         check_key(target, status.encrypted)?;
-        if memory.moves == 0 && memory.node.is_none() {
-            // The operator before this one may have left a job there.
-            memory.node = status.node.as_ref().and_then(|node| node.parse().ok());
+        if attempts.moves == 0 && attempts.node.is_none() {
+            // An earlier operator may have started the job on the node that the status names.
+            attempts.node = status.node.as_ref().and_then(|node| node.parse().ok());
         }
-        let node = self.holder(snapshot, memory)?;
-        self.take_turn(backup, id.history, &node, memory)?;
-        if let (Some(key), None) = (snapshot.key, &memory.wrap) {
+        let node = self.holder(snapshot, attempts)?;
+        self.take_turn(backup, id.history, &node, attempts)?;
+        let wrap = if let Upload::Keyed(wrap) = upload { Some(wrap.clone()) } else { None };
+        if let (Some(key), None) = (snapshot.key, &wrap) {
             return Ok(Stage::Sending(Action::WrapKey(Arc::clone(target), key)));
         }
-        let (description, key) = (self.describe(backup, id, snapshot), memory.wrap.clone());
-        let task = Task::Backup { id, snapshot: snapshot.id, taken_at_ms, description, key };
+        let description = self.describe(backup, id, snapshot);
+        let task = Task::Backup { id, snapshot: snapshot.id, taken_at_ms, description, key: wrap };
         let action = run(target, node.clone(), job_name(backup), task)?;
-        (status.node, status.progress) = (Some(node.to_string()), memory.percent.or(status.progress));
+        (status.node, status.progress) = (Some(node.to_string()), attempts.percent().or(status.progress));
         Ok(Stage::Sending(action))
     }
 
@@ -273,10 +304,10 @@ impl<'a> Pass<'a> {
         newest.filter(|_| backup.spec.volume.is_some()).map_or(taken, |newest| taken.max(newest + 1000))
     }
 
-    /// Chooses a node with the snapshot. One that also has the base need not read the whole volume.
-    fn holder(&self, snapshot: &Snapshot, memory: &mut Memory) -> Result<NodeName, Problem> {
+    /// Chooses a node with the snapshot. A node that also has the base need not read the whole volume.
+    fn holder(&self, snapshot: &Snapshot, attempts: &mut Attempts) -> Result<NodeName, Problem> {
         let mut holders = snapshot.live_holders();
-        if memory.node.as_ref().is_none_or(|node| !holders.contains(&node)) {
+        if attempts.node.as_ref().is_none_or(|node| !holders.contains(&node)) {
             let older = self
                 .internal
                 .values()
@@ -285,7 +316,9 @@ impl<'a> Pass<'a> {
                 older.max_by_key(|it| it.created).map(|base| base.live_holders()).unwrap_or_default();
             holders.sort_by_key(|node| !with_base.contains(node));
         }
-        memory.choose(&holders).ok_or_else(|| Problem::no_mover("no node that holds its snapshot is online"))
+        attempts
+            .choose(&holders)
+            .ok_or_else(|| Problem::no_mover("no node that holds its snapshot is online"))
     }
 
     /// Claims the history and a slot of the node, for this plan.
@@ -294,19 +327,19 @@ impl<'a> Pass<'a> {
         backup: &'a Backup,
         history: VolumeId,
         node: &NodeName,
-        memory: &mut Memory,
+        attempts: &mut Attempts,
     ) -> Result<(), Problem> {
-        let is_backing_off = !memory.has_turn && memory.due > self.view.uptime;
-        if is_backing_off && memory.failures >= FAILURES_IN_TURN {
+        let is_backing_off = !attempts.has_turn() && attempts.due > self.view.uptime;
+        if is_backing_off && attempts.failures >= FAILURES_IN_TURN {
             return Ok(());
         }
         let load = self.load.entry(node.clone()).or_default();
-        memory.has_turn =
-            self.turns.insert((&backup.spec.target, history)) && (memory.has_turn || *load < NODE_JOBS_MAX);
-        if !memory.has_turn {
-            return Err(memory.problem.clone().unwrap_or_else(queued));
+        let is_free = self.turns.insert((&backup.spec.target, history));
+        attempts.set_turn(is_free && (attempts.has_turn() || *load < NODE_JOBS_MAX));
+        if !attempts.has_turn() {
+            return Err(attempts.problem.clone().unwrap_or_else(queued));
         }
-        *load += usize::from(!memory.is_parked());
+        *load += usize::from(!attempts.is_parked());
         Ok(())
     }
 
@@ -387,9 +420,9 @@ pub(super) fn needs_plan(backup: &Backup) -> bool {
     !(is_marked(backup) && backup.status.as_ref().is_some_and(is_final))
 }
 
-/// Returns the reason of a complete backup. Only its status remembers holes for longer than this operator.
-pub(super) fn readiness(status: &BackupStatus, memory: &Memory) -> Problem {
-    let loss = if let Some(Outcome::Backup(info)) = &memory.outcome { info.loss() } else { None };
+/// Returns the reason of a complete backup. Without the store's description, the status tells of its holes.
+pub(super) fn readiness(status: &BackupStatus, info: Option<&BackupInfo>) -> Problem {
+    let loss = info.and_then(BackupInfo::loss);
     let found = loss.map(|loss| {
         format!("{loss}; a restore has media errors there: see docs/operate/corruption.md#blocks-are-lost")
     });

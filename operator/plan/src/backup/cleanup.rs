@@ -12,8 +12,22 @@ use basalt_model::{Mutation, Snapshot, VolumeId};
 use super::backups::{id_of, is_own, snapshot_name};
 use super::restores::import_name;
 use super::verification::has_damage;
-use super::{Action, Memory, Pass, internal_owner, is_deleted, is_lost};
+use super::{Action, Answer, Job, Pass, Reply, State, internal_owner, is_deleted, is_lost};
 use crate::RejectionKind;
+
+/// State of the mark that makes a base expendable.
+pub(super) enum Base {
+    Unmarked,
+    Marked,
+}
+
+impl Base {
+    pub(super) fn record(&mut self, answer: &Answer) {
+        if matches!(answer, Answer::Reply(Reply::Marked)) {
+            *self = Self::Marked;
+        }
+    }
+}
 
 impl<'a> Pass<'a> {
     pub(super) fn clean_up(&mut self) {
@@ -30,19 +44,19 @@ impl<'a> Pass<'a> {
             self.internal.values().copied().filter(|it| !it.is_going() && !needed.contains(&it.id)).collect();
         for snapshot in garbage {
             let subject = snapshot.id.to_string();
-            let memory = self.earlier.remove(&subject).unwrap_or_default();
+            let Job { attempts, state } = self.earlier.remove(&subject).unwrap_or_default();
             let delete = Mutation::DeleteSnapshot { name: snapshot.name.clone(), uid: internal_owner() };
-            self.propose(&subject, memory, Some(Action::Mutate(Box::new(delete))));
+            self.propose(&subject, attempts, state, Some(Action::Mutate(Box::new(delete))));
         }
     }
 
-    /// Asks for the mark once. A recovered control plane may have lost it, and issues another epoch.
+    /// Asks for the mark once in each epoch of the base, because a recovered control plane may have lost it.
     fn mark_expendable(&mut self, base: &Snapshot) {
-        let (subject, version) = (base.id.to_string(), base.epoch.to_string());
-        let memory = self.earlier.remove(&subject).filter(|it| it.is_busy() || it.version == version);
-        let memory = memory.unwrap_or_else(|| Memory::new(&subject, version, None, self.view.uptime));
-        let action = (!memory.is_marked).then_some(Action::MarkExpendable(base.id));
-        self.propose(&subject, memory, action);
+        let subject = base.id.to_string();
+        let Job { attempts, state } = self.recall_version(&subject, &base.epoch.to_string());
+        let mark = if let State::Base(mark) = state { mark } else { Base::Unmarked };
+        let action = matches!(mark, Base::Unmarked).then_some(Action::MarkExpendable(base.id));
+        self.propose(&subject, attempts, State::Base(mark), action);
     }
 
     /// Returns the snapshots of unfinished backups, and one base for each volume and target.
@@ -89,8 +103,8 @@ impl<'a> Pass<'a> {
             let id = status.volume_id.as_ref().and_then(|id| id.parse::<VolumeId>().ok());
             if !id.and_then(|id| self.view.records.volumes.get(&id)).is_some_and(|volume| volume.provisioned)
             {
-                // An import on a dead disk goes once the store has offered its successor, which may need the
-                // new disk.
+                // An import on a dead disk is deleted once the next fetch has begun, because that fetch may
+                // need the replacement disk.
                 let is_replaced = |name: &str| {
                     restore.fetching.is_some()
                         && self.internal.get(name).is_some_and(|it| self.blocks_replacement(it))

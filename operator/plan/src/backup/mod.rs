@@ -5,12 +5,14 @@
 //! the [`View`] shows it. So the planner remembers only answers and timers, which may be lost at any time.
 
 mod action;
+mod attempts;
 mod audits;
 mod backups;
 mod cleanup;
 mod deletion;
-mod memory;
+mod job;
 mod origin;
+mod restore_state;
 mod restores;
 mod stores;
 mod targets;
@@ -30,9 +32,10 @@ use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
 
 pub use self::action::{Action, Change, Object, Problem, Reply, Work};
+use self::attempts::{Answer, Attempts};
 pub use self::backups::was_complete;
 pub use self::deletion::needs_lookup;
-use self::memory::Memory;
+use self::job::{Job, State};
 pub(crate) use self::restores::{missed_restore, restored_spec, wait_reason};
 pub use self::stores::{BackupKeys, WEB_IDENTITY_ACCOUNT, audience, store_config, token_request};
 pub use self::verification::VERIFIED;
@@ -88,35 +91,35 @@ pub struct Records<'a> {
 #[derive(Default)]
 pub struct Planner {
     /// By subject: the UID of an object, or the id of a snapshot.
-    memories: BTreeMap<String, Memory>,
+    jobs: BTreeMap<String, Job>,
 }
 
 impl Planner {
     /// Returns the next actions with their subjects. The result of each must be given to [`Self::record`].
     pub fn plan(&mut self, view: View<'_>) -> Vec<(String, Action)> {
-        let mut pass = Pass::new(view, std::mem::take(&mut self.memories));
+        let mut pass = Pass::new(view, std::mem::take(&mut self.jobs));
         pass.targets();
         pass.restores();
         pass.backups();
         pass.audits();
         pass.verifications();
         pass.clean_up();
-        let Pass { earlier, mut memories, mut actions, .. } = pass;
-        memories.extend(earlier.into_iter().filter(|(_, memory)| memory.is_busy()));
-        let busy = memories.values().filter(|memory| memory.is_busy()).count();
-        actions.sort_by_key(|(subject, _)| memories[subject].served);
+        let Pass { earlier, mut jobs, mut actions, .. } = pass;
+        jobs.extend(earlier.into_iter().filter(|(_, job)| job.attempts.is_busy()));
+        let busy = jobs.values().filter(|job| job.attempts.is_busy()).count();
+        actions.sort_by_key(|(subject, _)| jobs[subject].attempts.served);
         actions.truncate(ACTIONS_MAX.saturating_sub(busy));
         for (subject, action) in &actions {
-            memories.entry(subject.clone()).or_default().begin(action, view.uptime);
+            jobs.entry(subject.clone()).or_default().begin(action, view.uptime);
         }
-        self.memories = memories;
+        self.jobs = jobs;
         actions
     }
 
     /// Records the result of a subject's action.
     pub fn record(&mut self, subject: &str, result: Result<Reply, Problem>, uptime: Duration) {
-        if let Some(memory) = self.memories.get_mut(subject) {
-            memory.end(result, uptime);
+        if let Some(job) = self.jobs.get_mut(subject) {
+            job.end(result, uptime);
         }
     }
 }
@@ -130,13 +133,13 @@ struct Pass<'a> {
     turns: BTreeSet<(&'a str, VolumeId)>,
     /// Number of those jobs on each node.
     load: BTreeMap<NodeName, usize>,
-    earlier: BTreeMap<String, Memory>,
-    memories: BTreeMap<String, Memory>,
+    earlier: BTreeMap<String, Job>,
+    jobs: BTreeMap<String, Job>,
     actions: Vec<(String, Action)>,
 }
 
 impl<'a> Pass<'a> {
-    fn new(view: View<'a>, earlier: BTreeMap<String, Memory>) -> Self {
+    fn new(view: View<'a>, earlier: BTreeMap<String, Job>) -> Self {
         let internal = view.records.snapshots.values().filter(|snapshot| snapshot.is_internal());
         Self {
             view,
@@ -144,28 +147,35 @@ impl<'a> Pass<'a> {
             turns: BTreeSet::new(),
             load: BTreeMap::new(),
             earlier,
-            memories: BTreeMap::new(),
+            jobs: BTreeMap::new(),
             actions: Vec::new(),
         }
     }
 
-    /// Takes out the memory of an object. A change of its spec or its target ends all waits.
-    fn recall(&mut self, metadata: &ObjectMeta, target: &str) -> Memory {
+    /// Takes out the job of an object. A change of its spec or its target restarts the job.
+    fn recall(&mut self, metadata: &ObjectMeta, target: &str) -> Job {
         let target = self.target(target).ok().map(|it| (uid(&it.metadata), it.metadata.generation));
         let version = format!("{:?}", (metadata.generation, is_deleted(metadata), target));
-        let mut memory = match self.earlier.remove(uid(metadata)) {
-            Some(memory) if memory.is_busy() || memory.version == version => memory,
-            earlier => Memory::new(uid(metadata), version, earlier, self.view.uptime),
-        };
-        memory.retry_on_request(annotation(metadata, RETRY_ANNOTATION), self.view.uptime);
-        memory
+        let mut job = self.earlier.remove(uid(metadata)).unwrap_or_default();
+        if job.attempts.is_outdated(&version) {
+            job = job.restart(uid(metadata), version, self.view.uptime);
+        }
+        job.attempts.retry_on_request(annotation(metadata, RETRY_ANNOTATION), self.view.uptime);
+        job
     }
 
-    /// Puts a memory back, and notes the subject's next action unless it has to wait.
-    fn propose(&mut self, subject: &str, memory: Memory, action: Option<Action>) {
-        let action = action.filter(|action| memory.allows(action, self.view.uptime));
+    /// Takes out the job of a subject that is no object. A new version gets a new job, whose node depends on
+    /// the version alone. A new operator therefore polls the node that already runs the task.
+    fn recall_version(&mut self, subject: &str, version: &str) -> Job {
+        let earlier = self.earlier.remove(subject).filter(|job| !job.attempts.is_outdated(version));
+        earlier.unwrap_or_else(|| Job::default().restart(version, version.to_owned(), self.view.uptime))
+    }
+
+    /// Puts a job back, and notes its next action unless that has to wait.
+    fn propose(&mut self, subject: &str, attempts: Attempts, state: State, action: Option<Action>) {
+        let action = action.filter(|action| attempts.allows(action, self.view.uptime));
         self.actions.extend(action.map(|action| (subject.to_owned(), action)));
-        self.memories.insert(subject.to_owned(), memory);
+        self.jobs.insert(subject.to_owned(), Job { attempts, state });
     }
 
     /// Returns the active volume that has this id, or had it before a revert.
@@ -183,11 +193,11 @@ impl<'a> Pass<'a> {
     }
 
     /// Chooses a node for a job that needs no snapshot.
-    fn any_node(&self, memory: &mut Memory) -> Result<NodeName, Problem> {
+    fn any_node(&self, attempts: &mut Attempts) -> Result<NodeName, Problem> {
         let mut live: Vec<_> = self.view.records.nodes.keys().filter(|node| self.is_live(node)).collect();
-        let first = usize::from(memory.spread) % live.len().max(1);
+        let first = usize::from(attempts.spread) % live.len().max(1);
         live.rotate_left(first);
-        memory.choose(&live).ok_or_else(|| Problem::no_mover("no storage node is online"))
+        attempts.choose(&live).ok_or_else(|| Problem::no_mover("no storage node is online"))
     }
 
     fn is_drained(&self, snapshot: &Snapshot) -> bool {

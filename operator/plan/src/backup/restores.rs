@@ -3,26 +3,26 @@
 //! `status.restore` names at most two imports: a complete one, and one that is being filled. The phase
 //! `Restored` hands the complete one to the volume's own plan, which creates the volume from it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_calls::{BackupId, BackupInfo, BackupOrder, Failure, FailureKind, Outcome, Task};
+use basalt_calls::{BackupId, BackupInfo, BackupOrder, Task};
 use basalt_crds::restore::{NOT_RESTORED, Restore, RestorePhase, RestoreStatus};
 use basalt_crds::{self as crds, Size, VolumeStatus, format_bytes};
 use basalt_model::{
-    Bytes, ImportRequest, Lifecycle, Mutation, Snapshot, SnapshotName, Volume, VolumeId, VolumeName,
-    VolumeSpec, VolumeState,
+    Bytes, ImportRequest, Lifecycle, Mutation, Snapshot, SnapshotName, Volume, VolumeName, VolumeSpec,
+    VolumeState,
 };
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::backups::id_of;
 use super::origin::stored_order;
+use super::restore_state::{Fill, Filled, RestoreState, Search};
 use super::targets::{check_key, run};
 use super::{
-    Action, CONSENT_ANNOTATION, Change, Memory, NEWER_BACKUP_UNAVAILABLE, Object, Pass, Problem, annotate,
-    annotation, internal_owner, is_deleted, is_lost, name, time, uid,
+    Action, Attempts, CONSENT_ANNOTATION, Change, Job, NEWER_BACKUP_UNAVAILABLE, Object, Pass, Problem,
+    State, annotate, annotation, internal_owner, is_deleted, is_lost, name, time, uid,
 };
 use crate::claim_record::SavedSettings;
 use crate::condition_reason::ConditionReason;
@@ -31,73 +31,20 @@ use crate::{Event, EventKind, InvalidSpec, volume_spec};
 
 /// Pause between a standby's listings of its history.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
-/// Time for which a store may fail, or not list. A promotion then asks for consent, or goes on with it.
+/// Time for which a promotion waits for a store that fails or is silent. It then needs consent to go on.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same for a fetch that neither fails nor advances.
+/// Time for which a promotion waits for a fetch that neither fails nor advances.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Absence of an import's node after which a standby fetches its data again. A reboot is shorter.
 const STANDBY_ABSENCE_MAX: Duration = Duration::from_secs(600);
-/// The same while somebody waits for the volume.
+/// Absence of an import's node after which a restore or promotion fetches its data again.
 const ABSENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Least time between two fetches that only repair an import, so that a failing disk holds no promotion up.
+/// Least time between two fetches that only repair an import, so that a failing disk delays no promotion.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Annotation of a standby with the id and the order of its complete backup, which the store may delete.
 const HELD_ANNOTATION: &str = "basalt.storage/fetched-order";
-
-/// Memory of the search for the backup to fetch.
-#[derive(Default)]
-pub(super) struct Search {
-    /// Last answer, and whether it came from a listing.
-    found: Option<(BackupInfo, bool)>,
-    /// True after the store could not give the backup. A newer one may replace it.
-    is_doubted: bool,
-    /// Start of each import's absence.
-    absent_since: BTreeMap<VolumeId, Duration>,
-    /// Earliest time of the next repair.
-    repair_due: Duration,
-    /// True once a promotion has had the import read and repaired.
-    is_verified: bool,
-    /// Import that the last job was to fill.
-    filling: Option<VolumeId>,
-    /// Backup that the last job was to fetch.
-    source: Option<BackupId>,
-    /// Backup that a job has found damaged, with the message, until its Backup is told.
-    pub(super) damage: Option<(BackupId, String)>,
-    /// Import whose last job found its backup deleted. No job can seal it any more, so it may take another.
-    orphan: Option<VolumeId>,
-    /// Imports that jobs have filled under the present name, if this operator has given that name.
-    filled: Option<BTreeSet<VolumeId>>,
-}
-
-impl Search {
-    /// Begins anew after a change of the spec.
-    pub(super) fn restart(self) -> Self {
-        Self { filled: self.filled, ..Self::default() }
-    }
-
-    pub(super) fn begin(&mut self, task: &Task) {
-        self.filling = if let Task::Restore { snapshot, .. } = task { Some(*snapshot) } else { None };
-        self.source = if let Task::Restore { id, .. } = task { Some(*id) } else { None };
-        self.orphan = self.orphan.filter(|_| self.filling.is_none());
-        self.filled.iter_mut().for_each(|filled| filled.extend(self.filling));
-    }
-
-    pub(super) fn note(&mut self, failure: &Failure) {
-        if failure.kind == FailureKind::NotFound {
-            self.orphan = self.filling.or(self.orphan);
-        } else if failure.kind == FailureKind::Damaged {
-            self.damage = self.source.map(|id| (id, failure.message.clone()));
-        }
-    }
-
-    pub(super) fn doubt(&mut self, reason: &str) {
-        if [Problem::NOT_FOUND, Problem::DAMAGED].contains(&reason) {
-            (self.found, self.is_doubted) = (None, true);
-        }
-    }
-}
 
 /// Returns the reason why a Volume's restore does not let it be created yet.
 pub(crate) fn wait_reason(object: &crds::Volume) -> Option<ConditionReason> {
@@ -153,7 +100,8 @@ pub(super) fn needed_backup(object: &crds::Volume) -> Option<BackupId> {
 }
 
 /// Returns the name of the import that is being filled. A restored control plane may forget an import, and
-/// get another of that name. A recovery from the disks then keeps either, so both must have the same backup.
+/// create a second one with the same name. A recovery from the disks may keep either import, so the name
+/// depends on the backup that the spec asks for.
 pub(super) fn import_name(object: &crds::Volume, status: &RestoreStatus) -> Option<String> {
     let asked = status.fetching.as_ref().and(object.spec.restore.as_ref())?;
     let hash = Sha256::digest(format!("{}/{}", uid(&object.metadata), asked.backup_id));
@@ -178,16 +126,18 @@ impl Pass<'_> {
             {
                 continue;
             }
-            let mut memory = self.recall(&object.metadata, &spec.target);
-            let action = if memory.is_busy() {
+            let Job { mut attempts, state } = self.recall(&object.metadata, &spec.target);
+            let mut state = if let State::Restore(state) = state { state } else { RestoreState::default() };
+            let action = if attempts.is_busy() {
                 None
-            } else if let Some(write) = self.pass_on_damage(&spec.target, &mut memory) {
+            } else if let Some(write) = self.pass_on_damage(&spec.target, &mut state.fill) {
                 Some(write)
             } else {
-                let status = status_of(object).cloned().unwrap_or_default();
-                Fetch { pass: self, object, spec, status, memory: &mut memory, now: self.view.uptime }.plan()
+                let (status, now) = (status_of(object).cloned().unwrap_or_default(), self.view.uptime);
+                Fetch { pass: self, object, spec, status, state: &mut state, attempts: &mut attempts, now }
+                    .plan()
             };
-            self.propose(uid(&object.metadata), memory, action);
+            self.propose(uid(&object.metadata), attempts, State::Restore(state), action);
         }
     }
 }
@@ -198,7 +148,8 @@ struct Fetch<'a> {
     object: &'a Arc<crds::Volume>,
     spec: &'a Restore,
     status: RestoreStatus,
-    memory: &'a mut Memory,
+    state: &'a mut RestoreState,
+    attempts: &'a mut Attempts,
     now: Duration,
 }
 
@@ -212,9 +163,8 @@ impl<'a> Fetch<'a> {
             _ if held.is_some() => RestorePhase::Restored,
             _ => RestorePhase::Restoring,
         };
-        self.take_outcome();
         let step = if self.status.phase == RestorePhase::Restored { Ok(None) } else { self.step(held) };
-        let mut problem = step.as_ref().err().or(self.memory.problem.as_ref()).cloned();
+        let mut problem = step.as_ref().err().or(self.attempts.problem.as_ref()).cloned();
         let events = Vec::from_iter(held.and_then(|_| self.end_catch_up(&mut problem)));
         self.summarize(problem);
         if status_of(self.object) == Some(&self.status) {
@@ -229,10 +179,10 @@ impl<'a> Fetch<'a> {
         self.pass.internal.get(name?).copied()
     }
 
-    /// Returns true if an import has to be fetched again elsewhere. A drain moves only complete ones.
+    /// Returns true if an import has to be fetched again elsewhere. A drain moves only complete imports.
     fn is_given_up(&mut self, import: &Snapshot) -> bool {
-        let absent_since = &mut self.memory.search.absent_since;
-        // A restored control plane may take the complete import for unfinished, and nothing fills that again.
+        let absent_since = &mut self.state.absent_since;
+        // A restored control plane may list the complete import as unfinished, and no job fills it again.
         let is_undone = self.status.snapshot.as_deref() == Some(import.name.as_str()) && !import.is_usable();
         let absence = if is_undone || matches!(import.state, VolumeState::Unavailable { .. }) {
             self.now.saturating_sub(*absent_since.entry(import.id).or_insert(self.now))
@@ -247,30 +197,9 @@ impl<'a> Fetch<'a> {
             || (!import.is_usable() && self.pass.is_drained(import))
     }
 
-    fn take_outcome(&mut self) {
-        match self.memory.outcome.take() {
-            Some(Outcome::Backup(info)) => self.memory.search.found = Some((*info, false)),
-            Some(Outcome::Page(page)) => match page.backups.into_iter().next() {
-                Some(newest) => self.memory.search.found = Some((newest, true)),
-                None => {
-                    self.refuse(Problem::new(Problem::NOT_FOUND, "the store has no backup of that volume"))
-                }
-            },
-            Some(_) => self.memory.succeed(self.now),
-            None => (),
-        }
-    }
-
-    /// Drops the backup that was found, and looks again after a back-off.
-    fn refuse(&mut self, problem: Problem) {
-        (self.memory.search.found, self.memory.search.is_doubted) = (None, true);
-        self.memory.fail(problem, self.now);
-    }
-
     fn step(&mut self, held: Option<&Snapshot>) -> Result<Option<Action>, Problem> {
-        let Some((info, is_newest)) = self.memory.search.found.clone() else {
-            return self.look_up().map(Some);
-        };
+        let Some(info) = self.state.search.found().cloned() else { return self.look_up().map(Some) };
+        let is_newest = matches!(self.state.search, Search::Listed(_));
         let id = Some(info.id.to_string());
         let is_older = self.is_older(&info);
         let is_held = id == self.status.backup_id;
@@ -287,15 +216,14 @@ impl<'a> Fetch<'a> {
                 // The status remembers that a newer backup exists.
                 self.begin_fetch(&info, None);
             }
-            self.refuse(problem);
+            self.state.refuse(problem, self.attempts, self.now);
             return Ok(None);
         }
         let name = import_name(self.object, &self.status).unwrap_or_default();
         let import = self.import(Some(&name));
         if id != self.status.fetching || import.is_some_and(|import| self.is_given_up(import)) {
             self.begin_fetch(&info, import);
-            self.memory.search.is_doubted = false;
-            self.memory.succeed(self.now);
+            self.attempts.succeed(self.now);
             return Ok(None);
         }
         match import {
@@ -308,23 +236,22 @@ impl<'a> Fetch<'a> {
                 status.size = Some(format_bytes(info.size));
                 status.replicas = SavedSettings::of(&info.description).replicas.map(i32::from);
                 if is_held {
-                    self.memory.search.repair_due = self.now + REPAIR_INTERVAL;
-                    self.memory.search.is_verified = status.phase == RestorePhase::Promoting;
+                    self.state.repaired = Some((self.now, status.phase));
                 }
-                self.memory.succeed(self.now);
+                self.attempts.succeed(self.now);
                 Ok(None)
             }
             Some(import) => self.fill(import, &info).map(Some),
         }
     }
 
-    /// Turns to a backup. An unfinished import whose backup was deleted keeps its data for it, unless a
-    /// forgotten import may have its name and the deleted backup.
+    /// Starts the fetch of a backup. An unfinished import whose backup was deleted is reused with its data,
+    /// unless a forgotten import with the same name may hold the deleted backup.
     fn begin_fetch(&mut self, info: &BackupInfo, unfinished: Option<&Snapshot>) {
         self.status.fetching = Some(info.id.to_string());
         let is_reused = unfinished.is_some_and(|import| {
-            let is_sole = self.memory.search.filled.as_ref().is_some_and(|filled| filled.len() == 1);
-            self.memory.search.orphan == Some(import.id)
+            let is_sole = matches!(self.state.filled, Filled::Only(_));
+            matches!(self.state.fill, Fill::Orphaned(orphan) if orphan == import.id)
                 && (is_sole || import.epoch.incarnation <= 1)
                 && import.size.0 == info.size
                 && import.import.as_ref().and_then(|it| it.block_size) == Some(info.block_size)
@@ -333,9 +260,9 @@ impl<'a> Fetch<'a> {
         if is_reused {
             return;
         }
-        self.memory.search.filled = Some(BTreeSet::new());
+        self.state.filled = Filled::Nothing;
         self.status.fetches = self.status.fetches.wrapping_add(1);
-        // A status that was lost counts from the start again.
+        // After the loss of a status the count starts again, so an import may already have the name.
         while self.import(import_name(self.object, &self.status).as_deref()).is_some() {
             self.status.fetches = self.status.fetches.wrapping_add(1);
         }
@@ -361,13 +288,14 @@ impl<'a> Fetch<'a> {
         Some(Action::Write(Object::Volume(Arc::clone(self.object)), patch, Vec::new()))
     }
 
-    /// Returns true if the complete import has lost blocks that its backup has, or is promoted and may have.
-    /// A fetch over it reads it all, and takes only those blocks.
+    /// Returns true if the complete import has lost blocks that its backup has, or if a promotion has yet to
+    /// check it. A fetch over the import reads all of it, and downloads only the lost blocks.
     fn needs_repair(&self, held: &Snapshot, info: &BackupInfo) -> bool {
         let is_damaged = held.integrity.as_ref().is_some_and(|found| found.lost > info.lost_blocks());
         let is_promoted = self.status.phase == RestorePhase::Promoting;
-        (is_damaged && self.now >= self.memory.search.repair_due)
-            || (is_promoted && held.policy.checksums && !self.memory.search.is_verified)
+        let is_verified = matches!(self.state.repaired, Some((_, RestorePhase::Promoting)));
+        (is_damaged && self.state.repaired.is_none_or(|(at, _)| self.now >= at + REPAIR_INTERVAL))
+            || (is_promoted && held.policy.checksums && !is_verified)
             || self.status.fetching == self.status.backup_id
     }
 
@@ -377,7 +305,7 @@ impl<'a> Fetch<'a> {
         let begun = status
             .fetching
             .as_ref()
-            .filter(|_| !self.memory.search.is_doubted && status.fetching != status.backup_id);
+            .filter(|_| !matches!(self.state.search, Search::Doubted) && status.fetching != status.backup_id);
         let named =
             (status.phase == RestorePhase::Restoring).then(|| status.backup_id.as_ref().unwrap_or(asked));
         let task = match begun.or(named).and_then(|id| id.parse().ok()) {
@@ -392,7 +320,7 @@ impl<'a> Fetch<'a> {
         // With the generation, a listing from before a promotion does not count as its catch-up.
         let metadata = &self.object.metadata;
         let job = format!("find-{}-{}", uid(metadata), metadata.generation.unwrap_or_default());
-        run(self.pass.target(&self.spec.target)?, self.pass.any_node(self.memory)?, job, task)
+        run(self.pass.target(&self.spec.target)?, self.pass.any_node(self.attempts)?, job, task)
     }
 
     /// Returns the name of a Backup of this cluster that a promotion has yet to fetch.
@@ -413,10 +341,11 @@ impl<'a> Fetch<'a> {
     /// Goes on after the store had nothing newer than the complete import.
     fn rest(&mut self, was_listed: bool) {
         if was_listed && let Some(newer) = self.awaited_backup() {
-            return self.refuse(Problem::new(Problem::NOT_FOUND, format!("the store lacks Backup {newer}")));
+            let problem = Problem::new(Problem::NOT_FOUND, format!("the store lacks Backup {newer}"));
+            return self.state.refuse(problem, self.attempts, self.now);
         }
-        self.memory.succeed(self.now);
-        // The answer is kept until the stored status shows its consequence.
+        self.attempts.succeed(self.now);
+        // The search keeps its result until the stored status no longer names a fetch.
         if self.status.fetching.take().is_some() {
             return;
         }
@@ -424,9 +353,9 @@ impl<'a> Fetch<'a> {
             self.status.phase = RestorePhase::Restored;
             return;
         }
-        (self.memory.search.found, self.memory.search.is_doubted) = (None, false);
+        self.state.search = Search::Open;
         if was_listed {
-            self.memory.due = self.now + LIST_INTERVAL;
+            self.attempts.due = self.now + LIST_INTERVAL;
         }
     }
 
@@ -480,7 +409,7 @@ impl<'a> Fetch<'a> {
     fn fill(&self, import: &Snapshot, info: &BackupInfo) -> Result<Action, Problem> {
         let (target, node) = (self.pass.target(&self.spec.target)?, import.placement.node.clone());
         if let (Some(wrap), Some(key)) = (&info.key, import.key)
-            && self.memory.supplied != Some(key)
+            && self.state.supplied != Some(key)
         {
             return Ok(Action::SupplyKey(Arc::clone(target), wrap.clone(), key));
         }
@@ -492,25 +421,26 @@ impl<'a> Fetch<'a> {
         run(target, node, format!("restore-{}", uid(&self.object.metadata)), task)
     }
 
-    /// Promotes with the complete import if the newest backup cannot be had. A store that fails may have a
-    /// newer one, so that needs consent; until then `shown` says so.
+    /// Promotes with the complete import if the newest backup cannot be had. A failing store may hold a
+    /// newer backup, so the promotion needs consent. Without consent, `shown` becomes the request for it.
     fn end_catch_up(&mut self, shown: &mut Option<Problem>) -> Option<Event> {
         let problem = shown.as_ref();
-        if problem.is_some_and(|problem| problem.reason == Problem::NO_MOVER) && self.memory.problem.is_none()
+        if problem.is_some_and(|problem| problem.reason == Problem::NO_MOVER)
+            && self.attempts.problem.is_none()
         {
             // No node has asked the store yet.
-            self.memory.stalled_since = self.now;
+            self.attempts.stalled_since = self.now;
         }
-        let is_fetching = problem.is_none() && self.memory.search.found.is_some();
+        let is_fetching = problem.is_none() && self.state.search.found().is_some();
         let timeout = if is_fetching { STALL_TIMEOUT } else { CATCH_UP_TIMEOUT };
         if self.status.phase != RestorePhase::Promoting {
             return None;
         }
-        let is_late = self.now >= self.memory.stalled_since + timeout;
+        let is_late = self.now >= self.attempts.stalled_since + timeout;
         let why = problem.map_or("the store does not answer", |problem| problem.message.as_str());
         // The reason stays until the store has named a backup, so a new operator knows of it too.
         let was_waiting =
-            self.status.reason == NEWER_BACKUP_UNAVAILABLE && self.memory.search.found.is_none();
+            self.status.reason == NEWER_BACKUP_UNAVAILABLE && self.state.search.found().is_none();
         if annotation(&self.object.metadata, CONSENT_ANNOTATION) != Some("true") {
             if is_late || was_waiting {
                 let (volume, data) = (name(&self.object.metadata), self.data());
@@ -530,7 +460,7 @@ impl<'a> Fetch<'a> {
         self.status.phase = RestorePhase::Restored;
         let risk = match (is_behind, is_repair) {
             (true, _) => "a newer backup is given up",
-            (false, true) if self.memory.search.found.is_some() => {
+            (false, true) if self.state.search.found().is_some() => {
                 "blocks that have rotted in the pool are not repaired"
             }
             _ => "a newer backup may exist",
@@ -560,7 +490,7 @@ impl<'a> Fetch<'a> {
         };
         (self.status.reason, self.status.message) = (reason.to_owned(), message);
         self.status.progress =
-            self.status.fetching.as_ref().and(self.memory.percent.or(self.status.progress));
+            self.status.fetching.as_ref().and(self.attempts.percent().or(self.status.progress));
     }
 
     fn data(&self) -> String {

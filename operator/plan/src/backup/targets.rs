@@ -9,7 +9,7 @@ use basalt_model::{FeatureLevel, NodeName};
 use serde_json::json;
 
 use super::verification::mention_round;
-use super::{Action, Change, Memory, Object, Pass, Problem, Work, name, uid};
+use super::{Action, Answer, Attempts, Change, Job, Object, Pass, Problem, State, Work, name, uid};
 use crate::draft::READY;
 use crate::events;
 
@@ -17,6 +17,35 @@ use crate::events;
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause between two probes that write to a bucket. Each leaves a delete marker if the bucket has versions.
 const WRITE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+
+/// State of a target's probe.
+#[derive(Default)]
+pub(super) enum Probe {
+    /// The probe writes to the store, unless the target is read-only.
+    #[default]
+    Writing,
+    /// The probe only reads, because the bucket has taken a write within [`WRITE_INTERVAL`].
+    Reading { write_due: Duration },
+    /// The probe has passed, and the status has yet to show that.
+    Passed { folder_id: Option<String>, write_due: Duration },
+}
+
+impl Probe {
+    pub(super) fn record(&mut self, answer: Answer, now: Duration) {
+        match answer {
+            Answer::Finished(Outcome::Probed { folder_id }) => {
+                let write_due = match *self {
+                    Self::Reading { write_due } => write_due,
+                    _ => now + WRITE_INTERVAL,
+                };
+                *self = Self::Passed { folder_id, write_due };
+            }
+            // After a failure, the same URL may lead to another store.
+            Answer::Failed(problem) if problem.reason != Problem::NO_MOVER => *self = Self::Writing,
+            _ => (),
+        }
+    }
+}
 
 /// Returns true if the last probe of a target has succeeded.
 pub(super) fn is_ready(target: &BackupTarget) -> bool {
@@ -27,18 +56,24 @@ pub(super) fn is_ready(target: &BackupTarget) -> bool {
 impl<'a> Pass<'a> {
     pub(super) fn targets(&mut self) {
         for target in self.view.targets {
-            let mut memory = self.recall(&target.metadata, "");
-            let action = self.probe(target, &mut memory);
-            self.propose(uid(&target.metadata), memory, action);
+            let Job { mut attempts, state } = self.recall(&target.metadata, "");
+            let mut probe = if let State::Probe(probe) = state { probe } else { Probe::default() };
+            let action = self.probe(target, &mut probe, &mut attempts);
+            self.propose(uid(&target.metadata), attempts, State::Probe(probe), action);
         }
     }
 
-    fn probe(&self, target: &Arc<BackupTarget>, memory: &mut Memory) -> Option<Action> {
+    fn probe(
+        &self,
+        target: &Arc<BackupTarget>,
+        probe: &mut Probe,
+        attempts: &mut Attempts,
+    ) -> Option<Action> {
         let (old, generation) = (target.status.clone().unwrap_or_default(), target.metadata.generation);
         let mut status = BackupTargetStatus { observed_generation: generation, ..old.clone() };
         let mut conditions = Conditions::new(&old.conditions, generation.unwrap_or_default(), self.view.now);
-        let node = self.any_node(memory).map_err(|problem| mention_round(target, problem));
-        if let Some(Outcome::Probed { folder_id }) = &memory.outcome {
+        let node = self.any_node(attempts).map_err(|problem| mention_round(target, problem));
+        if let Probe::Passed { folder_id, .. } = &*probe {
             status.folder_id = status.folder_id.or_else(|| folder_id.clone());
             let is_upgrading = self.view.level < FeatureLevel::ENCRYPTED_BACKUPS;
             let message = if is_upgrading && target.spec.key_secret.is_some() {
@@ -47,7 +82,7 @@ impl<'a> Pass<'a> {
                 "the store has passed its probe"
             };
             conditions.set(READY, Status::True, "Reachable", message);
-        } else if let Some(problem) = node.as_ref().err().or(memory.problem.as_ref()) {
+        } else if let Some(problem) = node.as_ref().err().or(attempts.problem.as_ref()) {
             conditions.set(READY, Status::False, problem.reason, problem.message.clone());
         } else if old.observed_generation == generation {
             conditions.keep(READY);
@@ -63,20 +98,16 @@ impl<'a> Pass<'a> {
                 events,
             ));
         }
-        if memory.outcome.take().is_some() {
-            memory.succeed(self.view.uptime);
-            // The nodes take turns, so that one which cannot use the store is found.
-            memory.move_on();
-            memory.due = self.view.uptime + PROBE_INTERVAL;
-            if !memory.is_routine {
-                memory.read_only_until = self.view.uptime + WRITE_INTERVAL;
-            }
-            memory.is_routine = memory.due < memory.read_only_until && !target.spec.url.starts_with("file:");
+        if let Probe::Passed { write_due, .. } = *probe {
+            attempts.succeed(self.view.uptime);
+            // The nodes take turns, which finds a node that cannot use the store.
+            attempts.move_on();
+            attempts.due = self.view.uptime + PROBE_INTERVAL;
+            let only_reads = attempts.due < write_due && !target.spec.url.starts_with("file:");
+            *probe = if only_reads { Probe::Reading { write_due } } else { Probe::Writing };
         }
-        // A store that has failed may come back as another one.
-        memory.is_routine &= memory.problem.is_none() || memory.has(Problem::NO_MOVER);
         let mut target = Arc::clone(target);
-        if memory.is_routine {
+        if matches!(probe, Probe::Reading { .. }) {
             Arc::make_mut(&mut target).spec.read_only = true;
         }
         let name = format!("probe-{}-{}", uid(&target.metadata), generation.unwrap_or_default());

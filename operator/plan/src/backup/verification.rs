@@ -13,8 +13,12 @@ use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
 
 use super::backups::{id_of, was_complete};
+use super::restore_state::Fill;
 use super::targets::{is_ready, run};
-use super::{Action, Change, Memory, Object, Pass, Problem, annotate, annotation, is_deleted, name, uid};
+use super::{
+    Action, Answer, Attempts, Change, Job, Object, Pass, Problem, State, annotate, annotation, is_deleted,
+    name, uid,
+};
 use crate::draft::READY;
 use crate::events;
 
@@ -34,25 +38,45 @@ const INTERVAL_DAYS: u32 = 7;
 /// Failed attempts in a row after which a round goes on with the next history.
 const FAILURES_MAX: u32 = 6;
 
+/// State of the verification of one history.
+pub(super) enum Verification {
+    /// A node reads the history.
+    Reading,
+    /// The node has given its verdict, which the Backups have yet to show.
+    Read(Verdict),
+}
+
+impl Verification {
+    pub(super) fn record(&mut self, answer: Answer) {
+        if let Answer::Finished(outcome) = answer {
+            *self = Verdict::from_outcome(outcome).map_or(Self::Reading, Self::Read);
+        }
+    }
+}
+
 impl<'a> Pass<'a> {
     pub(super) fn verifications(&mut self) {
         for target in self.view.targets {
             let subject = format!("verify-{}", uid(&target.metadata));
             let round = annotation(&target.metadata, ROUND_ANNOTATION);
-            let version = round.unwrap_or_default();
-            let memory = self.earlier.remove(&subject).filter(|it| it.is_busy() || it.version == version);
-            // The round's position chooses the node, so a new operator finds the job again.
-            let mut memory =
-                memory.unwrap_or_else(|| Memory::new(version, version.to_owned(), None, self.view.uptime));
-            let action = if memory.is_busy() { None } else { self.round(target, round, &mut memory) };
-            self.propose(&subject, memory, action);
+            let Job { mut attempts, state } = self.recall_version(&subject, round.unwrap_or_default());
+            let state = if let State::Verification(state) = state { state } else { Verification::Reading };
+            let action =
+                if attempts.is_busy() { None } else { self.round(target, round, &state, &mut attempts) };
+            self.propose(&subject, attempts, State::Verification(state), action);
         }
     }
 
-    fn round(&self, target: &Arc<BackupTarget>, round: Option<&str>, memory: &mut Memory) -> Option<Action> {
+    fn round(
+        &self,
+        target: &Arc<BackupTarget>,
+        round: Option<&str>,
+        state: &Verification,
+        attempts: &mut Attempts,
+    ) -> Option<Action> {
         let created = target.metadata.creation_timestamp.as_ref().map(|time| time.0).unwrap_or_default();
         match round.map_or(Some((created, None)), parse_round) {
-            Some((began, Some(history))) => self.verify(target, began, history, memory),
+            Some((began, Some(history))) => self.verify(target, began, history, state, attempts),
             Some((began, None)) if !self.is_due(target, began) => None,
             _ => Some(self.advance(target, self.view.now, None)),
         }
@@ -66,8 +90,8 @@ impl<'a> Pass<'a> {
         interval > 0 && (days >= interval || (days > 0 && self.has_unproven_repair(target)))
     }
 
-    /// Returns true if a backup without a result follows a damaged one. It has inherited the damage if the
-    /// store could not record that.
+    /// Returns true if a backup without a result follows a damaged backup. The later backup shares the
+    /// damaged data if the store could not record the damage.
     fn has_unproven_repair(&self, target: &BackupTarget) -> bool {
         let damaged = damaged_histories(target);
         let is_unproven = |it: &BackupStatus| it.phase == Some(BackupPhase::Ready) && result(it).is_none();
@@ -105,44 +129,40 @@ impl<'a> Pass<'a> {
         target: &Arc<BackupTarget>,
         began: Timestamp,
         history: VolumeId,
-        memory: &mut Memory,
+        state: &Verification,
+        attempts: &mut Attempts,
     ) -> Option<Action> {
-        if let Some(outcome) = memory.outcome.take() {
-            memory.verdict = Verdict::from_outcome(outcome);
-        }
-        if memory.has(Problem::NO_MOVER) || !is_ready(target) {
+        if attempts.has(Problem::NO_MOVER) || !is_ready(target) {
             // An outage of the store or the node is no reason to give a history up.
-            memory.failures = memory.failures.min(FAILURES_MAX - 1);
+            attempts.failures = attempts.failures.min(FAILURES_MAX - 1);
         }
-        let is_given_up = memory.failures >= FAILURES_MAX && memory.problem.is_some();
-        if memory.verdict.is_none() && !is_given_up {
-            let job = format!("verify-{}-{}", uid(&target.metadata), began.as_second());
-            let is_upgraded = self.view.level >= FeatureLevel::RELEASE_0_4;
-            let form = if is_upgraded { VerdictForm::Typed } else { VerdictForm::PageToken };
-            // The target's condition `Ready` tells of both errors.
-            return run(target, self.any_node(memory).ok()?, job, Task::Verify { history, form }).ok();
-        }
+        let read = match (state, attempts.problem.clone()) {
+            (Verification::Read(verdict), _) => Ok(verdict),
+            (Verification::Reading, Some(problem)) if attempts.failures >= FAILURES_MAX => Err(problem),
+            (Verification::Reading, _) => {
+                let job = format!("verify-{}-{}", uid(&target.metadata), began.as_second());
+                let is_upgraded = self.view.level >= FeatureLevel::RELEASE_0_4;
+                let form = if is_upgraded { VerdictForm::Typed } else { VerdictForm::PageToken };
+                // The target's condition `Ready` reports a missing node and a folder without its probe.
+                return run(target, self.any_node(attempts).ok()?, job, Task::Verify { history, form }).ok();
+            }
+        };
         let intact = format!("all of its data was read in the verification of {began}");
         let write = self.complete_backups(name(&target.metadata)).find_map(|backup| {
             let id = id_of(backup).filter(|id| id.history == history)?;
-            match &memory.verdict {
-                Some(verdict) if verdict.is_locked(id.backup) => {
+            match &read {
+                Ok(verdict) if verdict.is_locked(id.backup) => {
                     let message =
                         "it was not read: add the backup key of that time to the Secret of spec.keySecret";
                     let is_unknown = !backup.status.as_ref().is_some_and(has_damage);
                     is_unknown.then(|| self.judge(backup, Status::Unknown, "VerificationFailed", message))?
                 }
-                Some(verdict) => match verdict.of(id.backup)? {
+                Ok(verdict) => match verdict.of(id.backup)? {
                     Ok(()) => self.judge(backup, Status::True, "Intact", &intact),
                     Err(damage) => self.judge(backup, Status::False, Problem::DAMAGED, damage),
                 },
-                None if backup.status.as_ref().is_some_and(has_damage) => None,
-                None => self.judge(
-                    backup,
-                    Status::Unknown,
-                    "VerificationFailed",
-                    &memory.problem.as_ref()?.message,
-                ),
+                Err(_) if backup.status.as_ref().is_some_and(has_damage) => None,
+                Err(problem) => self.judge(backup, Status::Unknown, "VerificationFailed", &problem.message),
             }
         });
         write
@@ -151,9 +171,9 @@ impl<'a> Pass<'a> {
     }
 
     /// Returns the write that fails a Backup whose data a restore has just found damaged. Each failure counts
-    /// once, so an old one cannot undo a later verification. Only that makes the Backup ready again.
-    pub(super) fn pass_on_damage(&self, target: &str, memory: &mut Memory) -> Option<Action> {
-        let (id, damage) = memory.search.damage.take()?;
+    /// once, so that it cannot undo a later verification. Only a verification makes the Backup ready again.
+    pub(super) fn pass_on_damage(&self, target: &str, fill: &mut Fill) -> Option<Action> {
+        let (id, damage) = fill.take_damage()?;
         let backup = self
             .complete_backups(target)
             .find(|it| id_of(it) == Some(id) && !it.status.as_ref().is_some_and(has_damage))?;

@@ -1,12 +1,10 @@
-//! Answers and timers of one subject. Their loss only repeats questions.
+//! Pacing of a job, which is the same for all kinds: the action in flight, the node and the back-off.
 
 use std::time::Duration;
 
-use basalt_calls::{BackupWrap, JobState, Outcome, Verdict};
-use basalt_model::{KeyId, NodeName};
+use basalt_calls::{JobState, Outcome, Progress};
+use basalt_model::NodeName;
 
-use super::audits::Audit;
-use super::restores::Search;
 use super::{Action, Problem, Reply};
 use crate::Definition;
 
@@ -24,10 +22,11 @@ const SILENCES_MAX: u32 = 4;
 const PARKED_AFTER: u32 = 3;
 const PARKED_PAUSE: Duration = Duration::from_secs(5);
 
+/// Timers, failures and node of one job.
 #[derive(Default)]
-pub(super) struct Memory {
+pub(super) struct Attempts {
     /// Versions of the specs that the answers are about.
-    pub(super) version: String,
+    version: String,
     /// Hash of the subject, which spreads jobs over nodes and retries over time.
     pub(super) spread: u8,
     in_flight: Option<InFlight>,
@@ -38,35 +37,39 @@ pub(super) struct Memory {
     write_due: Duration,
     /// Last request for a retry that was followed.
     retry: Option<String>,
-    /// Last problem. It stays through further attempts, until one gets further.
+    /// Last problem. It stays until an attempt makes progress.
     pub(super) problem: Option<Problem>,
     pub(super) failures: u32,
     /// Node of the present job.
     pub(super) node: Option<NodeName>,
     /// Number of times that another node was asked for.
     pub(super) moves: usize,
-    /// True while the subject's job is the one of its history.
-    pub(super) has_turn: bool,
-    /// Number of answers in a row by which the job waits on its node.
-    queued: u32,
-    /// Furthest position of the job in bytes.
-    reached: u64,
-    pub(super) percent: Option<i32>,
-    /// Time since which the store is waited for in vain.
+    turn: Turn,
+    /// Furthest progress of the present step.
+    progress: Option<Progress>,
+    /// Time of the last progress, from which a promotion counts its timeout.
     pub(super) stalled_since: Duration,
-    pub(super) outcome: Option<Outcome>,
-    pub(super) wrap: Option<BackupWrap>,
-    pub(super) supplied: Option<KeyId>,
-    /// True once the control plane has marked the subject, a base, as expendable.
-    pub(super) is_marked: bool,
-    pub(super) definition: Option<Definition>,
-    pub(super) search: Search,
-    pub(super) audit: Audit,
-    pub(super) verdict: Option<Verdict>,
-    /// Time until which the probes of a bucket only read.
-    pub(super) read_only_until: Duration,
-    /// True if the present probe only reads.
-    pub(super) is_routine: bool,
+}
+
+/// Result of an action that may change the state of its job.
+pub(super) enum Answer {
+    /// The node has finished the task.
+    Finished(Outcome),
+    /// The attempt has failed, and the next one runs on another node.
+    Failed(Problem),
+    /// The call was not answered. The task may still run, so the attempt goes on.
+    Silent(Problem),
+    /// An action that needs no node has succeeded.
+    Reply(Reply),
+}
+
+/// Right to change a history in the store, which one job has at a time.
+#[derive(Default, Clone, Copy)]
+enum Turn {
+    #[default]
+    Waiting,
+    /// The node has answered `Queued` this many times in a row.
+    Held { queued: u32 },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,30 +78,41 @@ enum InFlight {
     Other,
 }
 
-impl Memory {
-    /// Starts afresh, but stays with the job that `earlier` has begun.
-    pub(super) fn new(subject: &str, version: String, earlier: Option<Self>, now: Duration) -> Self {
-        let Self { node, has_turn, search, .. } = earlier.unwrap_or_default();
+impl Attempts {
+    /// Ends all waits and forgets the failures. The node and the turn stay, because a task may still run.
+    pub(super) fn restart(self, subject: &str, version: String, now: Duration) -> Self {
         let spread = subject.bytes().fold(0, u8::wrapping_add);
-        Self {
-            version,
-            spread,
-            node,
-            has_turn,
-            search: search.restart(),
-            served: now,
-            stalled_since: now,
-            ..Self::default()
-        }
+        let turn = if self.has_turn() { Turn::Held { queued: 0 } } else { Turn::Waiting };
+        Self { version, spread, node: self.node, turn, served: now, stalled_since: now, ..Self::default() }
     }
 
     pub(super) fn is_busy(&self) -> bool {
         self.in_flight.is_some()
     }
 
-    /// Returns true if the job has its turn, and waits for long ones on its node.
+    /// Returns true if the job has to restart for this version. An action in flight ends first.
+    pub(super) fn is_outdated(&self, version: &str) -> bool {
+        !self.is_busy() && self.version != version
+    }
+
+    pub(super) fn has_turn(&self) -> bool {
+        matches!(self.turn, Turn::Held { .. })
+    }
+
+    pub(super) fn set_turn(&mut self, is_held: bool) {
+        if is_held != self.has_turn() {
+            self.turn = if is_held { Turn::Held { queued: 0 } } else { Turn::Waiting };
+        }
+    }
+
+    /// Returns true if the job has its turn, and waits behind long jobs on its node.
     pub(super) fn is_parked(&self) -> bool {
-        self.has_turn && self.queued >= PARKED_AFTER
+        matches!(self.turn, Turn::Held { queued } if queued >= PARKED_AFTER)
+    }
+
+    /// Returns the progress for a status, in which 100 means complete.
+    pub(super) fn percent(&self) -> Option<i32> {
+        self.progress.map(|progress| progress.percent().min(99).into())
     }
 
     /// Ends the back-off once for each request. An action in flight may have begun before the repair, so the
@@ -121,77 +135,75 @@ impl Memory {
         self.in_flight =
             Some(if matches!(action, Action::Write(..)) { InFlight::Write } else { InFlight::Other });
         self.served = now;
-        if let Action::Run(work) = action {
-            self.search.begin(&work.task);
-        }
     }
 
-    pub(super) fn end(&mut self, result: Result<Reply, Problem>, now: Duration) {
+    /// Sets the timers after an action, and returns the part of its result that concerns the job's state.
+    pub(super) fn end(&mut self, result: Result<Reply, Problem>, now: Duration) -> Option<Answer> {
         if self.in_flight.take() == Some(InFlight::Write) {
             self.write_due = if result.is_ok() { now } else { now + WRITE_PAUSE };
-            return;
+            return None;
         }
         match result {
-            Ok(Reply::Done) => {
-                self.succeed(now);
-                self.due = now + POLL_PAUSE;
-            }
-            Ok(Reply::Marked) => self.is_marked = true,
             Ok(Reply::Job(state)) => self.follow(*state, now),
-            Ok(Reply::Wrapped(wrap)) => self.wrap = Some(wrap),
-            Ok(Reply::Supplied(key)) => (self.supplied, self.due) = (Some(key), now + POLL_PAUSE),
             Ok(Reply::Definition(Definition::Unknown { message })) => {
-                self.fail(Problem::new("DefinitionUnknown", message), now);
+                Some(self.fail(Problem::new("DefinitionUnknown", message), now))
             }
-            Ok(Reply::Definition(definition)) => self.definition = Some(definition),
-            Err(problem) => self.fail(problem, now),
+            Ok(reply) => {
+                if matches!(reply, Reply::Done) {
+                    self.succeed(now);
+                }
+                if matches!(reply, Reply::Done | Reply::Supplied(_)) {
+                    self.due = now + POLL_PAUSE;
+                }
+                Some(Answer::Reply(reply))
+            }
+            Err(problem) => Some(self.fail(problem, now)),
         }
     }
 
-    fn follow(&mut self, state: JobState, now: Duration) {
+    fn follow(&mut self, state: JobState, now: Duration) -> Option<Answer> {
         self.problem.take_if(|problem| problem.reason == Problem::NO_MOVER);
-        self.queued = if state == JobState::Queued { self.queued.saturating_add(1) } else { 0 };
+        if let Turn::Held { queued } = &mut self.turn {
+            *queued = if state == JobState::Queued { queued.saturating_add(1) } else { 0 };
+        }
         match state {
             JobState::Queued if self.is_parked() => self.due = now + PARKED_PAUSE,
             JobState::Queued => (self.due, self.stalled_since) = (now + POLL_PAUSE, now),
             JobState::Running { progress } => {
-                if progress.done > self.reached {
+                if progress.done > self.progress.unwrap_or_default().done {
                     self.succeed(now);
-                    (self.reached, self.percent) = (progress.done, Some(progress.percent().min(99).into()));
+                    self.progress = Some(progress);
                 }
                 self.due = now + POLL_PAUSE;
             }
-            JobState::Done(outcome) => self.outcome = Some(outcome),
-            JobState::Failed(failure) => {
-                self.search.note(&failure);
-                self.fail(failure.into(), now);
-            }
+            JobState::Done(outcome) => return Some(Answer::Finished(outcome)),
+            JobState::Failed(failure) => return Some(self.fail(failure.into(), now)),
         }
+        None
     }
 
     /// Forgets the failures and the progress of a step that is over.
     pub(super) fn succeed(&mut self, now: Duration) {
-        (self.problem, self.failures, self.reached, self.percent) = (None, 0, 0, None);
+        (self.problem, self.failures, self.progress) = (None, 0, None);
         self.stalled_since = now;
     }
 
-    /// Backs off, and prepares an attempt on another node.
-    pub(super) fn fail(&mut self, problem: Problem, now: Duration) {
+    /// Backs off. Unless the task may still run, the next attempt is on another node.
+    pub(super) fn fail(&mut self, problem: Problem, now: Duration) -> Answer {
         let most = if problem.reason == Problem::DAMAGED { DAMAGED_SECONDS_MAX } else { RETRY_SECONDS_MAX };
         let delay = Duration::from_secs(2_u64.saturating_pow(self.failures).min(most));
         self.due = now + delay + delay * u32::from(self.spread) / 1024;
         self.failures = self.failures.saturating_add(1);
-        let is_silence = problem.reason == Problem::NO_MOVER;
-        if is_silence {
+        self.problem = Some(problem.clone());
+        if problem.reason == Problem::NO_MOVER {
             self.stalled_since = self.due;
-        } else {
-            self.search.doubt(problem.reason);
+            if !self.failures.is_multiple_of(SILENCES_MAX) {
+                return Answer::Silent(problem);
+            }
         }
-        if !is_silence || self.failures.is_multiple_of(SILENCES_MAX) {
-            self.move_on();
-            (self.has_turn, self.supplied, self.wrap) = (false, None, None);
-        }
-        self.problem = Some(problem);
+        self.move_on();
+        self.turn = Turn::Waiting;
+        Answer::Failed(problem)
     }
 
     pub(super) fn move_on(&mut self) {
