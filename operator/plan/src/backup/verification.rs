@@ -38,6 +38,31 @@ const INTERVAL_DAYS: u32 = 7;
 /// Failed attempts in a row after which a round goes on with the next history.
 const FAILURES_MAX: u32 = 6;
 
+/// State of a target's round, as [`ROUND_ANNOTATION`] stores it.
+enum Round {
+    /// No round runs. The interval counts from the start of the last round, or from the target's creation.
+    Idle { since: Timestamp },
+    /// A user has asked for a round.
+    Requested,
+    /// One history is being verified.
+    Running { began: Timestamp, history: VolumeId },
+}
+
+impl Round {
+    fn of(target: &BackupTarget) -> Self {
+        let Some(text) = annotation(&target.metadata, ROUND_ANNOTATION) else {
+            let created = target.metadata.creation_timestamp.as_ref();
+            return Self::Idle { since: created.map(|time| time.0).unwrap_or_default() };
+        };
+        let mut words = text.split(' ');
+        match (words.next().map(str::parse::<Timestamp>), words.next().map(str::parse::<VolumeId>)) {
+            (Some(Ok(since)), None) => Self::Idle { since },
+            (Some(Ok(began)), Some(Ok(history))) => Self::Running { began, history },
+            _ => Self::Requested,
+        }
+    }
+}
+
 /// State of the verification of one history.
 pub(super) enum Verification {
     /// A node reads the history.
@@ -61,8 +86,7 @@ impl<'a> Pass<'a> {
             let round = annotation(&target.metadata, ROUND_ANNOTATION);
             let Job { mut attempts, state } = self.recall_version(&subject, round.unwrap_or_default());
             let state = if let State::Verification(state) = state { state } else { Verification::Reading };
-            let action =
-                if attempts.is_busy() { None } else { self.round(target, round, &state, &mut attempts) };
+            let action = if attempts.is_busy() { None } else { self.round(target, &state, &mut attempts) };
             self.propose(&subject, attempts, State::Verification(state), action);
         }
     }
@@ -70,15 +94,13 @@ impl<'a> Pass<'a> {
     fn round(
         &self,
         target: &Arc<BackupTarget>,
-        round: Option<&str>,
         state: &Verification,
         attempts: &mut Attempts,
     ) -> Option<Action> {
-        let created = target.metadata.creation_timestamp.as_ref().map(|time| time.0).unwrap_or_default();
-        match round.map_or(Some((created, None)), parse_round) {
-            Some((began, Some(history))) => self.verify(target, began, history, state, attempts),
-            Some((began, None)) if !self.is_due(target, began) => None,
-            _ => Some(self.advance(target, self.view.now, None)),
+        match Round::of(target) {
+            Round::Running { began, history } => self.verify(target, began, history, state, attempts),
+            Round::Idle { since } if !self.is_due(target, since) => None,
+            Round::Idle { .. } | Round::Requested => Some(self.advance(target, self.view.now, None)),
         }
     }
 
@@ -228,7 +250,7 @@ pub(crate) fn is_intact(status: &BackupStatus) -> Option<bool> {
 
 /// Adds to a target's problem that its round waits, if one is under way.
 pub(super) fn mention_round(target: &BackupTarget, mut problem: Problem) -> Problem {
-    if let Some((began, Some(_))) = annotation(&target.metadata, ROUND_ANNOTATION).and_then(parse_round) {
+    if let Round::Running { began, .. } = Round::of(target) {
         problem.message = format!("{}, so the verification of {began} waits", problem.message);
     }
     problem
@@ -241,9 +263,4 @@ fn damaged_histories(target: &BackupTarget) -> BTreeSet<VolumeId> {
 
 fn result(status: &BackupStatus) -> Option<&Condition> {
     status.conditions.iter().find(|it| it.type_ == VERIFIED)
-}
-
-fn parse_round(text: &str) -> Option<(Timestamp, Option<VolumeId>)> {
-    let mut words = text.split(' ');
-    Some((words.next()?.parse().ok()?, words.next().map(str::parse).transpose().ok()?))
 }

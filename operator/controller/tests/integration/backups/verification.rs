@@ -61,6 +61,22 @@ fn damage_fails_a_backup_until_a_verification_finds_it_repaired() {
 }
 
 #[test]
+fn a_round_that_0_3_has_begun_goes_on_at_its_history() {
+    const ROUND: &str = "basalt.storage/verification";
+    let mut rig = Rig::new();
+    rig.create("Volume", "logs", json!({"size": "1Gi", "thin": true}));
+    rig.create("Backup", "other", json!({"target": "t", "volume": "logs"}));
+    rig.back_up("b");
+    rig.reaches("other", "Ready");
+    let last = rig.store.iter().map(|info| info.id.history).max().unwrap();
+    rig.objects.get_mut("t").unwrap()["metadata"]["annotations"][ROUND] =
+        json!(format!("1970-01-01T00:00:00Z {last}"));
+    rig.pass_days(0);
+    assert_eq!(rig.objects["t"]["metadata"]["annotations"][ROUND], "1970-01-01T00:00:00Z");
+    assert_eq!(rig.verifications, 1, "the first history is not read again");
+}
+
+#[test]
 fn a_restore_fails_its_backup_only_for_damage() {
     for (kind, reason, phase) in
         [(FailureKind::Damaged, "BackupDamaged", "Failed"), (FailureKind::NoSpace, "NoSpaceLeft", "Ready")]
