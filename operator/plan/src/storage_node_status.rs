@@ -326,8 +326,8 @@ fn trouble_of(node: &Node, name: &PoolName) -> Option<ConditionReason> {
         )
     };
     if node.abandoned_pools.contains(name) {
-        let what = "was declared lost, so deletions of its volumes do not wait for it; delete its volumes and snapshots, then remove it \
-                    from spec.pools";
+        let what = "was declared lost, so deletions of its volumes do not wait for it; delete the \
+                    volumes and snapshots that have no replica elsewhere, then remove it from spec.pools";
         return Some(said("PoolAbandoned", what));
     }
     match observed.health {

@@ -13,7 +13,7 @@ type Case = (&'static str, fn(&mut Rig), &'static str, fn(&mut Rig));
 
 /// Each case begins with the backup `b`, and the Volume `copy` that is to be restored from it.
 const CASES: [Case; 12] = [
-    ("StoreUnavailable", |rig| rig.is_store_down = true, "Check the store", |rig| rig.is_store_down = false),
+    ("StoreUnavailable", |rig| rig.is_store_down = true, "Bring the store back", |rig| rig.is_store_down = false),
     (
         "StoreDenied",
         |rig| rig.fetch_failure = Some(FailureKind::Denied),
