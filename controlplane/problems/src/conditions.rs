@@ -131,9 +131,10 @@ impl Pass<'_> {
             object.unmet.iter().filter(|it| !self.is_repeated(object, it) && !self.is_over(object, it))
         {
             let finding = self.references.wrong_topology(object, &condition.reason);
-            // An existing volume that cannot grow does lack room, also in a closed pool.
-            let closed = || self.references.closed_pools(object, &condition.reason);
-            let finding = finding.or_else(|| closed().filter(|_| !self.recorded.contains(&object.key())));
+            let finding = finding.or_else(|| self.references.closed_pools(object, &condition.reason));
+            // An existing volume that cannot grow does lack room, also in a closed pool. Its topology is
+            // immutable, and may name a node that it has left.
+            let finding = finding.filter(|_| !self.recorded.contains(&object.key()));
             let finding = finding.unwrap_or_else(|| object.finding(&condition.reason, &condition.message));
             if all.iter().all(|other| other.reason != finding.reason) {
                 all.push(finding.begun_at(object.deleted_at.or(condition.since)));

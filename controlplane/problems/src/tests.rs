@@ -322,6 +322,13 @@ fn a_mistyped_name_is_the_cause() {
 }
 
 #[test]
+fn a_placed_volume_is_not_told_to_correct_its_immutable_topology() {
+    World::new()
+        .with("Volume", "db", &json!({"topology": {"node": "removed"}}), &unmet("Synced", "NoRoom"))
+        .has(&["warning volume db: NoRoom"]);
+}
+
+#[test]
 fn a_replica_that_blocks_a_drain_is_no_entry_of_its_own() {
     let mut world = World::new();
     world.volume.replication = replicas(&[("n1", ReplicaRole::InSync, VolumeHealth::Online)]);
