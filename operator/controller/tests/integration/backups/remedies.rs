@@ -12,8 +12,13 @@ use super::Rig;
 type Case = (&'static str, fn(&mut Rig), &'static str, fn(&mut Rig));
 
 /// Each case begins with the backup `b`, and the Volume `copy` that is to be restored from it.
-const CASES: [Case; 12] = [
-    ("StoreUnavailable", |rig| rig.is_store_down = true, "Bring the store back", |rig| rig.is_store_down = false),
+const CASES: &[Case] = &[
+    (
+        "StoreUnavailable",
+        |rig| rig.is_store_down = true,
+        "Bring the store back",
+        |rig| rig.is_store_down = false,
+    ),
     (
         "StoreDenied",
         |rig| rig.fetch_failure = Some(FailureKind::Denied),
@@ -96,7 +101,53 @@ const CASES: [Case; 12] = [
         "turn `spec.readOnly` off",
         |rig| rig.edit("t")["readOnly"] = json!(false),
     ),
+    ("TargetInvalid", |rig| rig.fetch_failure = Some(FailureKind::Invalid), "Correct", repair),
+    ("Unsupported", |rig| rig.fetch_failure = Some(FailureKind::Unsupported), "finish the upgrade", repair),
+    ("BackupKeyNeeded", |rig| rig.fetch_failure = Some(FailureKind::KeyNeeded), "the backup key", repair),
+    ("SnapshotUnavailable", |rig| rig.fetch_failure = Some(FailureKind::PoolUnavailable), "Bring", repair),
+    (
+        "BackupInUse",
+        |rig| {
+            rig.fetch_failure = Some(FailureKind::Unavailable);
+            rig.objects.get_mut("b").unwrap()["metadata"]["deletionTimestamp"] =
+                json!("2027-01-01T00:00:00Z");
+        },
+        "Wait for the restore",
+        repair,
+    ),
+    ("SnapshotLost", |rig| fail_backup(rig, "SnapshotLost", Rig::lose_snapshots), "delete this one", repeat),
+    (
+        "Expended",
+        |rig| {
+            fail_backup(rig, "Expended", |rig| {
+                rig.control.state().snapshots().values().for_each(|snapshot| rig.control.expend(snapshot));
+            });
+        },
+        "delete this one",
+        repeat,
+    ),
 ];
+
+/// Ends the failure of the restore's jobs.
+fn repair(rig: &mut Rig) {
+    rig.fetch_failure = None;
+}
+
+/// Lets the Backup `failed` lose its snapshot while it waits for the store.
+fn fail_backup(rig: &mut Rig, reason: &str, lose_snapshot: fn(&mut Rig)) {
+    rig.is_store_down = true;
+    rig.ask("failed");
+    rig.reaches("failed", "StoreUnavailable");
+    lose_snapshot(rig);
+    rig.reaches("failed", reason);
+    rig.is_store_down = false;
+}
+
+/// Makes another backup in place of `failed`.
+fn repeat(rig: &mut Rig) {
+    rig.back_up("again");
+    rig.delete("failed");
+}
 
 /// Asks for a verification. All reads of backups meet this failure from now on.
 fn verify(rig: &mut Rig, failure: Option<FailureKind>) {
@@ -130,7 +181,7 @@ fn problems(rig: &Rig) -> BTreeMap<String, String> {
 
 #[test]
 fn following_its_remedy_clears_each_problem() {
-    for (reason, cause, words, action) in CASES {
+    for &(reason, cause, words, action) in CASES {
         let mut rig = Rig::new();
         let id = rig.back_up("b");
         assert_eq!(problems(&rig), BTreeMap::new());
@@ -143,5 +194,23 @@ fn following_its_remedy_clears_each_problem() {
         action(&mut rig);
         assert_eq!(rig.content().0, id, "{reason}");
         rig.until(|rig| problems(rig).is_empty());
+    }
+}
+
+#[test]
+fn a_backup_that_has_failed_three_restores_is_not_ready() {
+    let mut rig = Rig::new();
+    let restore = json!({"target": "t", "backupId": rig.back_up("b")});
+    rig.fetch_failure = Some(FailureKind::Damaged);
+    for name in ["first", "second", "third"] {
+        rig.create("Volume", name, json!({"size": "1Gi", "thin": true, "restore": restore}));
+        rig.reaches(name, "BackupDamaged");
+        rig.reaches("b", "BackupDamaged");
+        rig.objects.remove(name);
+        (0..10).for_each(|_| rig.round());
+        assert!(
+            rig.status("b")["phase"] == "Failed" && problems(&rig).contains_key("BackupDamaged"),
+            "{name}"
+        );
     }
 }
