@@ -253,4 +253,15 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn a_node_is_called_unguarded_until_its_guard_runs() {
+        let reason = |guard| {
+            let (removal, wanted, known) = (Removal::Forbidden, CordonRequest::default(), Ok(None));
+            let observed = Observed { cordoned: false, removal, guard, wanted, known, restarting: None };
+            plan(&observed).event.map(|event| event.reason)
+        };
+        assert_eq!(reason(Guard::Stuck).as_deref(), Some("DrainUnguarded"));
+        assert_eq!(reason(Guard::Running), None);
+    }
 }

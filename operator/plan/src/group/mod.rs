@@ -199,4 +199,18 @@ mod tests {
             plan(&taken("Ready", deleted), &Definition::Removed, &|_| Some(Arc::new(member.clone())), now);
         assert_eq!(removed, Step::Finish(0));
     }
+
+    #[test]
+    fn a_group_is_ready_again_with_its_member() {
+        for (own, phase, reason) in
+            [("Ready", "Faulted", "MemberNotReady"), ("Unavailable", "Ready", "Ready")]
+        {
+            let status = json!({"phase": phase, "snapshotId": "1", "conditions": []});
+            let member = json!({"metadata": {"name": "s"}, "spec": {"volume": "v"}, "status": status});
+            let member: Arc<Snapshot> = Arc::new(serde_json::from_value(member).unwrap());
+            let (group, now) = (taken(own, None), Timestamp::UNIX_EPOCH);
+            let step = plan(&group, &Definition::default(), &|_| Some(Arc::clone(&member)), now);
+            assert!(matches!(&step, Step::Report(new) if new.conditions[0].reason == reason), "{step:?}");
+        }
+    }
 }

@@ -253,6 +253,7 @@ fn failing_snapshots_neither_pile_up_nor_push_good_ones_out() {
         assert_eq!(world.reasons(), ["OnSchedule", "RunFailed"]);
         world.minutes(15, "Ready");
         assert_eq!((world.kept(), world.stored.snapshots.len()), (vec!["0857", "0858"], 2));
+        assert_eq!(world.reasons(), ["OnSchedule", "RunSucceeded"]);
     }
 }
 
@@ -380,6 +381,49 @@ fn an_invalid_spec_names_its_field() {
         let world = World::new(&json!({field: value}));
         assert_eq!(world.reasons(), ["InvalidSchedule"], "{value}");
         assert!(world.status().conditions[0].message.starts_with(&format!("spec.{field}")));
+    }
+}
+
+#[test]
+fn following_its_remedy_makes_a_schedule_ready() {
+    type Step = fn(&mut World);
+    let cases: [(&str, Step, Step); 4] = [
+        (
+            "InvalidSchedule",
+            |world| "61 * * * *".clone_into(&mut world.schedule.spec.cron),
+            |world| "* * * * *".clone_into(&mut world.schedule.spec.cron),
+        ),
+        (
+            "NoVolumesSelected",
+            |world| world.stored.volumes.clear(),
+            |world| {
+                world.add("b", "Online");
+            },
+        ),
+        (
+            "ClockSetBack",
+            |world| {
+                world.minutes(6, "Ready");
+                world.offset = -360;
+            },
+            |world| world.offset = 0,
+        ),
+        (
+            "ScheduleBlocked",
+            |world| {
+                *world = World::new(&json!({"task": "Backup", "target": "t"}));
+                world.stored.backups = None;
+            },
+            |world| world.stored.backups = Some(BTreeMap::new()),
+        ),
+    ];
+    for (reason, cause, action) in cases {
+        let mut world = World::new(&json!({}));
+        for (step, expected) in [(cause, reason), (action, "OnSchedule")] {
+            step(&mut world);
+            world.minutes(1, "Ready");
+            assert_eq!(world.reasons()[0], expected, "{reason}");
+        }
     }
 }
 

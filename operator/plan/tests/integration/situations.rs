@@ -276,7 +276,7 @@ fn a_record_that_is_lost_is_not_made_up_again() {
 #[test]
 fn another_cluster_lets_nothing_go() {
     let mut world = online();
-    world.control = Control::new(2);
+    let own = std::mem::replace(&mut world.control, Control::new(2));
     world.delete_volume("v");
     world.delete_node("n");
     world.come_to_rest();
@@ -285,6 +285,10 @@ fn another_cluster_lets_nothing_go() {
         assert_eq!(reason, "OtherCluster");
         assert!(message.contains("remove the finalizer basalt.storage/control-plane by hand"), "{message}");
     }
+
+    world.control = own;
+    world.come_to_rest();
+    assert!(world.volumes.is_empty(), "the right cluster ends the deletion");
 }
 
 #[test]
@@ -606,6 +610,11 @@ fn a_definition_that_goes_takes_its_objects_and_nothing_else() {
         assert!(message.contains(&format!("(UID {})", owner.as_ref().unwrap())), "{message}");
     }
     assert!(condition(&volume(&world).conditions, "Ready").2.contains(&id));
+
+    let adoption = (OWNER_UID_ANNOTATION.to_owned(), volume(&world).name_taken_by.clone().unwrap());
+    world.volumes.get_mut("v").unwrap().metadata.annotations = Some([adoption].into());
+    world.come_to_rest();
+    assert_eq!((volume(&world).phase, &volume(&world).volume_id), (Some(VolumePhase::Online), &Some(id)));
 }
 
 #[test]

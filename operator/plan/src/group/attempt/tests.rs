@@ -151,3 +151,19 @@ fn a_group_whose_holds_never_last_fails_and_leaves_nothing() {
     assert_eq!((world.status.phase, world.status.attempts), (Some(GroupPhase::Failed), 5));
     assert!(world.snapshots.is_empty() && world.status.members.is_empty());
 }
+
+#[test]
+fn a_blocked_or_failed_attempt_is_made_again_once_its_cause_is_gone() {
+    let world = RefCell::new(World::default());
+    let mut group = GroupSnapshot::new("g", GroupSnapshotSpec { volumes: Vec::new(), selector: None });
+    let mut attempt = |names: &[&str]| {
+        let volumes = names.iter().map(|name| (*name).to_owned()).collect();
+        block_on(take(&world, &mut group, &volumes)).unwrap();
+        world.borrow().status.conditions[0].reason.clone()
+    };
+    assert_eq!(attempt(&[]), "GroupBlocked");
+    world.borrow_mut().faults = (1..1000).map(|step| (step, Fault::Expiry)).collect();
+    assert_eq!(attempt(&["a", "b"]), "AttemptFailed");
+    world.borrow_mut().faults.clear();
+    assert_eq!(attempt(&["a", "b"]), "Creating");
+}

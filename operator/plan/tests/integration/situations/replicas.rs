@@ -82,6 +82,11 @@ fn a_new_mirror_and_a_new_replica_give_no_warning() {
     let warnings = Vec::from_iter(world.events["v"].iter().filter(|event| event.kind == EventKind::Warning));
     assert!(warnings.is_empty(), "{warnings:#?}");
 
+    let mut later = world.clone();
+    later.control.health = basalt_model::VolumeHealth::Online;
+    later.schedule();
+    assert_eq!(condition(&volume(&later).conditions, "Ready").0, "True");
+
     world.control.break_pool("n", PoolHealth::Faulted, "PoolFaulted", "its disk has failed");
     world.reconcile_volume("v", Crash::Never);
     assert!(matches!(condition(&volume(&world).conditions, "Ready"), ("False", "NoInSyncReplica", _)));

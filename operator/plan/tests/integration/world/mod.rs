@@ -53,6 +53,8 @@ pub(crate) struct World {
 pub(crate) struct Control {
     pub(crate) state: State,
     pub(crate) reachable: bool,
+    /// Nodes whose daemons do not run.
+    pub(crate) silent: BTreeSet<NodeName>,
     /// Observation that nodes report of every volume that they serve.
     pub(crate) shortfall: Option<Problem>,
     /// Health that nodes report of every volume.
@@ -476,7 +478,7 @@ impl World {
                 acted |= self.reconcile_volume(name, Crash::Never);
             }
             for name in self.control.state.nodes().keys().cloned().collect::<Vec<_>>() {
-                acted |= self.control.report(&name);
+                acted |= !self.control.silent.contains(&name) && self.control.report(&name);
             }
             if !acted {
                 return;
@@ -526,6 +528,7 @@ impl Control {
         let mut control = Self {
             state,
             reachable: true,
+            silent: BTreeSet::new(),
             shortfall: None,
             health: VolumeHealth::Online,
             random: SeededRandom::new(seed),
