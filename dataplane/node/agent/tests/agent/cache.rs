@@ -185,6 +185,24 @@ fn a_clean_cache_that_fails_or_is_away_costs_nothing_and_never_returns_stale() {
 }
 
 #[test]
+fn a_failed_cache_returns_on_other_disks_or_when_it_is_added_again() {
+    for (first, then) in [(&["/other"][..], "/other"), (&[][..], "/fast")] {
+        run(1, |handle| async move {
+            let rig = Rig::new(handle, WriteThrough).await;
+            rig.faults.inject(Fault::always(OperationKind::Any, IoError::DeviceGone));
+            rig.expect(3).await;
+            rig.write(5).await.unwrap();
+            rig.until(Some(CacheState::Offline)).await;
+            rig.faults.clear();
+            rig.set_cache(first, WriteThrough).await;
+            rig.set_cache(&[then], WriteThrough).await;
+            rig.until(Some(CacheState::Online)).await;
+            rig.expect(5).await;
+        });
+    }
+}
+
+#[test]
 fn a_dirty_cache_that_fails_takes_the_pool_out_of_service_until_it_is_back() {
     run(1, async |handle| {
         let rig = Rig::new(handle, WriteBack).await;

@@ -68,6 +68,9 @@ fn a_disk_without_space_below_it_has_a_reason_of_its_own() {
             eventually(&handle, &agent, |report: &NodeReport| report.pools[0].disks[0].problem.is_some())
                 .await;
         assert_eq!(report.pools[0].disks[0].problem.as_ref().unwrap().reason, Reason::DiskFull);
+
+        faults.clear();
+        eventually(&handle, &agent, |report| report.pools[0].disks[0].problem.is_none()).await;
     });
 }
 

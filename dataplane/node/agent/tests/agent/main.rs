@@ -24,6 +24,7 @@ mod pool_disks;
 mod pools;
 mod quiet;
 mod rdma;
+mod remedies;
 mod renewal;
 mod reopening;
 mod replication;

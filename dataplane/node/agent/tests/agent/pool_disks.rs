@@ -335,12 +335,16 @@ fn disks_of_others_are_left_alone() {
         agent.stop();
         *node.kept.borrow_mut() = None;
         let agent = node.start(&handle).await;
-        let other = DesiredNode { cluster: ClusterId(uuid::Uuid::from_u128(2)), ..desired(1) };
+        let cluster = ClusterId(uuid::Uuid::from_u128(2));
+        let other = DesiredNode { cluster, ..desired(1) };
         agent.apply(other).await.unwrap();
         let report = settled(&handle, &agent).await;
         let problem = report.pools[0].problem.as_ref().unwrap();
         assert_eq!(problem.reason, Reason::DiskOfAnotherCluster);
         assert_eq!(report.pools[0].disks[0].health, DiskHealth::Faulted);
+        node.disks.borrow_mut().insert("/spare".into(), Ok(ram(32 * MIB)));
+        agent.apply(DesiredNode { cluster, ..on_disks(2, None, &["/spare"]) }).await.unwrap();
+        assert_eq!(pool_reason(&settled(&handle, &agent).await), None, "another disk is named");
         agent.stop();
         *node.kept.borrow_mut() = None;
         let agent = node.start(&handle).await;
@@ -349,6 +353,12 @@ fn disks_of_others_are_left_alone() {
         agent.apply(renamed).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!(report.pools[0].problem.as_ref().unwrap().reason, Reason::DiskOfAnotherPool);
+
+        node.disks.borrow_mut().insert("/blank".into(), Ok(ram(32 * MIB)));
+        let mut elsewhere = on_disks(2, None, &["/blank"]);
+        elsewhere.pools[0].name = "another".into();
+        agent.apply(elsewhere).await.unwrap();
+        assert_eq!(pool_reason(&settled(&handle, &agent).await), None, "another disk is named");
     });
 }
 

@@ -176,6 +176,13 @@ fn a_pool_is_made_with_the_layout_that_is_asked_for() {
             "{}",
             problem.message
         );
+
+        agent.apply(DesiredNode { pools: Vec::new(), ..desired(4) }).await.unwrap();
+        settled(&handle, &agent).await;
+        let mut as_created = on_disks(5, None, &["/disk", "/second"]);
+        as_created.pools[0].layout = DiskLayout::Striped;
+        agent.apply(as_created).await.unwrap();
+        assert_eq!(pool_reason(&settled(&handle, &agent).await), None);
     });
 }
 
@@ -220,6 +227,13 @@ fn a_pool_is_made_with_the_extents_that_are_asked_for() {
             "{}",
             problem.message
         );
+
+        agent.apply(DesiredNode { pools: Vec::new(), ..desired(5) }).await.unwrap();
+        settled(&handle, &agent).await;
+        let mut as_created = on_disks(6, None, &["/disk"]);
+        as_created.pools[0].extent_bytes = 64 << 10;
+        agent.apply(as_created).await.unwrap();
+        assert_eq!(pool_reason(&settled(&handle, &agent).await), None);
     });
 }
 

@@ -24,9 +24,13 @@ fn a_listener_says_what_is_missing_while_tcp_serves() {
     let mut cluster = with_rdma();
     cluster.connect();
     let no_gid = RdmaError::NoGid(address(0).ip());
-    for (missing, reason) in
-        [(RdmaError::NoDevice, Reason::RdmaDeviceMissing), (no_gid, Reason::RdmaGidMissing)]
-    {
+    for (missing, reason) in [
+        (RdmaError::NoDevice, Reason::RdmaDeviceMissing),
+        (no_gid, Reason::RdmaGidMissing),
+        (RdmaError::NoLibrary("libibverbs"), Reason::RdmaLibraryMissing),
+        (RdmaError::LockedMemory { limit_bytes: 0 }, Reason::RdmaMemoryLimit),
+        (RdmaError::AddressInUse(address(0)), Reason::RdmaListenFailed),
+    ] {
         cluster.rdma[&0].0.set_missing(Some(missing));
         cluster.send();
         cluster.until(|cluster| {

@@ -177,6 +177,9 @@ fn a_critical_warning_makes_a_disk_suspected() {
         let report = eventually(&rig.handle, &rig.agent, warned).await;
         assert!(report.pools[0].disks[1].problem.as_ref().unwrap().message.contains("SpareLow"));
         assert_eq!(report.volumes[0].health, VolumeHealth::Online);
+
+        rig.node.nvme.borrow_mut().get_mut("/b").unwrap().health = Some(NvmeHealth::default());
+        eventually(&rig.handle, &rig.agent, |report| report.pools[0].disks[1].problem.is_none()).await;
     });
 }
 

@@ -257,6 +257,13 @@ fn a_volume_that_one_exporter_refuses_is_served_by_the_others() {
         assert_eq!((&volume.health, volume.size), (&VolumeHealth::Online, MIB));
         let shortfall = volume.shortfall.as_ref().unwrap();
         assert_eq!((shortfall.reason, shortfall.message.as_str()), (Reason::ExportFailed, "no room"));
+
+        // The exporter of a new process has room.
+        agent.stop();
+        node.more_exporters.take();
+        let agent = node.start(&handle).await;
+        let volume = settled(&handle, &agent).await.volumes.remove(0);
+        assert_eq!((volume.health, volume.shortfall), (VolumeHealth::Online, None));
     });
 }
 
@@ -324,6 +331,10 @@ fn hosts_that_share_an_identifier_are_reported_and_served() {
             (Reason::HostsShareIdentifier, "hosts a and b")
         );
         assert_eq!((&report.volumes[1].health, &report.volumes[0].shortfall), (&VolumeHealth::Online, &None));
+
+        node.clones.take();
+        handle.sleep(Duration::from_secs(60)).await;
+        eventually(&handle, &agent, |report| report.volumes[1].shortfall.is_none()).await;
     });
 }
 
@@ -347,9 +358,13 @@ fn a_full_pool_is_reported_for_the_volumes_whose_writes_it_refuses() {
         assert_eq!(reasons().await, [None; 4]);
         let pool = agent.pool("pool").unwrap();
         volumes.push(wanted(5, (pool.free() - pool.reserved()) / MIB * MIB));
-        agent.apply(DesiredNode { volumes, ..desired(3) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: volumes.clone(), ..desired(3) }).await.unwrap();
         assert_eq!(reasons().await, [Some(Reason::OutOfSpace), None, None, None, None]);
         let thick = crate::support::Bytes::open(&handle, &*node.device(volume_id(3)));
         thick.write(0, &[1; 4096]).await.expect("the pool has reserved the space");
+
+        volumes.pop();
+        agent.apply(DesiredNode { volumes, tombstones: vec![tombstone(5, 1)], ..desired(4) }).await.unwrap();
+        eventually(&handle, &agent, |report| report.volumes[0].shortfall.is_none()).await;
     });
 }

@@ -136,6 +136,7 @@ fn different_rot_on_both_replicas_is_a_media_error_until_it_is_overwritten() {
             assert_eq!(rig.read(6..7).await, Ok(vec![1]));
             rig.write(5..6, 3).await;
             assert_eq!(rig.read(5..6).await, Ok(vec![3]));
+            assert_eq!(scrub(&scrubber).await.conflicts, 0);
         });
     }
 }
