@@ -567,6 +567,26 @@ fn a_refused_daemon_is_told_as_a_problem_of_its_node_until_it_is_let_in_or_gone(
 }
 
 #[test]
+fn a_volume_is_unavailable_while_its_daemon_does_not_report_it() {
+    let (mut world, leader) = with_reporting_node(19);
+    world.mutate("v", create_volume("v", 10)).unwrap();
+    world.run(SECOND / 2);
+    let volumes = online(&world.members[&leader].state().desired(&node_name("n1")).unwrap());
+    let mut state_after = |volumes| {
+        world.say(leader, 1, NodeMessage::Report(Report { volumes, ..full_report(100) }));
+        world.run(SECOND / 2);
+        world.members[&leader].state().volumes().values().next().unwrap().state.clone()
+    };
+    assert_eq!(state_after(volumes.clone()), VolumeState::Online);
+    let state = state_after(BTreeMap::new());
+    assert!(
+        matches!(&state, VolumeState::Unavailable { reason, .. } if reason == "NotReported"),
+        "{state:?}"
+    );
+    assert_eq!(state_after(volumes), VolumeState::Online);
+}
+
+#[test]
 fn two_daemons_with_one_identity_are_told_and_a_quick_return_is_not() {
     let (mut world, leader) = with_reporting_node(19);
     for second in 0..15 {

@@ -110,6 +110,10 @@ fn of_nodes_that_are_all_cordoned_at_once_one_is_released() {
     assert_eq!(cluster.may_stop(), [0]);
     assert_ne!(cluster.played.target(), Some(0));
     assert_says(&cluster.says(2), &["MajorityNeeded", "1 of 3 members", "node n0, and uncordon it"]);
+
+    cluster.uncordon(0);
+    cluster.settle();
+    assert_eq!(cluster.may_stop(), [1]);
 }
 
 #[test]

@@ -142,6 +142,18 @@ fn lasting_errors_warnings_and_wear_empty_a_pool() {
 }
 
 #[test]
+fn an_evacuated_pool_is_sound_again_with_a_new_disk() {
+    let mut played = serving(3, 2);
+    played.show(&[0], disk(DiskHealth::Suspected, Some("DiskCorrupts")));
+    played.tick(70);
+    assert_eq!(played.reason(0), "Evacuated");
+    played.kill_disk();
+    played.name_disk("/new");
+    played.tick(20);
+    assert_eq!((played.is_renewed(), played.notice(0)), (true, None));
+}
+
+#[test]
 fn heat_a_full_file_system_and_rare_errors_do_not_but_repeated_errors_do() {
     let mut played = serving(3, 2);
     let full = disk(DiskHealth::Suspected, Some("DiskFull"));

@@ -217,6 +217,29 @@ fn the_target_follows_a_host_after_five_seconds_and_once_a_minute() {
 }
 
 #[test]
+fn a_host_that_connects_to_all_paths_is_no_longer_cut_off() {
+    let mut played = Played::serving(3, 3);
+    connect_host(&mut played, &[2]);
+    played.pass(5);
+    connect_host(&mut played, &[1]);
+    played.pass(30);
+    assert_eq!(played.replication().cut_link.as_ref().unwrap().reason, "HostCutOff");
+    connect_host(&mut played, &[0, 1, 2]);
+    played.pass(1);
+    assert_eq!((played.target(), &played.replication().cut_link), (Some(2), &None));
+}
+
+#[test]
+fn the_last_in_sync_replica_serves_again_when_it_returns() {
+    let mut played = Played::serving(2, 2);
+    [1, 0].into_iter().for_each(|n| played.lose(n));
+    assert_eq!(played.phase(), "Unavailable NoInSyncReplica");
+    played.revive(0);
+    played.pass(1);
+    assert_eq!(played.phase(), "Degraded ReplicaUnavailable");
+}
+
+#[test]
 fn the_silence_of_a_host_counts_towards_the_five_seconds() {
     let mut played = Played::with_blocks(&[512; 2]);
     played.create(0, replicated(2)).unwrap();

@@ -374,5 +374,14 @@ fn a_node_is_not_released_under_its_vfio_user_guests() {
         let cordon = &played.state.cordons()[&node(2)];
         let is_named = cordon.summary().message.contains("vfio-user guests of the volumes v0");
         assert_eq!((cordon.may_stop(), is_named), (!waits, waits), "{cordon:?}");
+        if waits {
+            let stopped = (socket.0, SocketObserved { connected: false, ..socket.1 });
+            played.apply(report_of(2, |seen| seen.sockets = [stopped.clone()].into())).unwrap();
+            let (voters, absent_voters, silent_nodes) = Default::default();
+            let review =
+                played.state.review_cordons(Presence { voters, absent_voters, silent_nodes }).unwrap();
+            played.apply(Body::ReviewCordons(review)).unwrap();
+            assert!(played.state.cordons()[&node(2)].may_stop(), "the guest has stopped");
+        }
     }
 }
