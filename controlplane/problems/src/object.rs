@@ -23,7 +23,7 @@ pub const KINDS: [(&str, &str); 8] = [
 pub const LEASE_LABEL: &str = "basalt.storage/operator";
 
 /// Reasons of a condition that is false on request.
-const INTENDED: [&str; 6] = ["AnyHost", "Disabled", "InTrash", "PutAside", "Standby", "Suspended"];
+pub(crate) const INTENDED: [&str; 6] = ["AnyHost", "Disabled", "InTrash", "PutAside", "Standby", "Suspended"];
 /// Reasons that are a problem although their condition is true.
 const BAD_IF_TRUE: [&str; 4] = ["HostNotAllowed", "OutOfSpace", "PoolReadOnly", "ReadyWithHoles"];
 

@@ -1,5 +1,7 @@
 //! Tests of the rules, on records and objects that are written down.
 
+mod remedies;
+
 use basalt_model::{
     Bytes, DiskHealth, DiskObserved, Drain, Lifecycle, Liveness, Node, PoolHealth, PoolObserved, Problem,
     Replica, ReplicaId, ReplicaRole, Replication, RevertAction, RevertRequest, Reverts, Snapshot, Volume,
