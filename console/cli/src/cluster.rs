@@ -40,7 +40,7 @@ pub(crate) async fn summary(client: &Client) -> anyhow::Result<Summary> {
     let nodes = client.nodes().all().await?.items;
     let (volumes, snapshots) = (client.volumes().all().await?.items, client.snapshots().all().await?.items);
     let members = members(client).await?;
-    let operations = read_operations(client, status.level, crate::rebalance::summary).await?;
+    let operations = read_operations(client, crate::rebalance::summary).await?;
     Ok(Summary { status, members, nodes, volumes, snapshots, operations })
 }
 

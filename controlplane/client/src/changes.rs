@@ -217,9 +217,6 @@ impl Client {
         adopt: Option<VolumeId>,
         spec: &VolumeSpec,
     ) -> Result<Committed, ClientError> {
-        if spec.encrypted {
-            self.check_encryption().await?;
-        }
         let message = api::CreateVolumeRequest {
             context,
             name: name.to_string(),

@@ -9,8 +9,7 @@ use basalt_wire as wire;
 use crate::{Client, ClientError, client::control};
 
 impl Client {
-    /// The cordons by node. Members of a cluster below
-    /// [`FeatureLevel::MAINTENANCE`](basalt_model::FeatureLevel::MAINTENANCE) may not know this call.
+    /// The cordons by node.
     pub async fn cordons(&self) -> Result<BTreeMap<NodeName, Cordon>, ClientError> {
         let request = api::ListCordonsRequest {};
         let answer = self

@@ -1,10 +1,10 @@
 //! Keys of encrypted volumes. [`Mutation::ChangeKey`](basalt_model::Mutation::ChangeKey) changes them.
 
-use basalt_model::{DataKey, FeatureLevel, KeyId, KeyView, Refusal, Revision};
+use basalt_model::{DataKey, KeyId, KeyView, Revision};
 use basalt_proto::api;
 use basalt_wire::keys as wire;
 
-use crate::{Client, ClientError, Pages, Reason, client::control, pages::Page};
+use crate::{Client, ClientError, Pages, client::control, pages::Page};
 
 impl Client {
     /// All keys with their families, page by page.
@@ -32,17 +32,6 @@ impl Client {
         let request = api::SupplyKeysRequest { keys: keys.iter().map(wire::encode_supplied).collect() };
         let supply = |channel, request| async move { control(channel).supply_keys(request).await };
         self.call(request, supply).await.map(drop)
-    }
-
-    /// Refuses encryption while an older member may lead. That would ignore the field, and create a volume in
-    /// clear text.
-    pub(crate) async fn check_encryption(&self) -> Result<(), ClientError> {
-        let (needed, level) = (FeatureLevel::SECURITY, self.cluster_status().await?.level);
-        if level >= needed {
-            return Ok(());
-        }
-        let message = Refusal::FeatureLevel { needed, level }.to_string();
-        Err(ClientError::Refused { reason: Reason::Precondition, field: String::new(), message })
     }
 
     fn list_keys(&self, with_work: bool) -> Pages<KeyView> {

@@ -24,8 +24,6 @@ impl Client {
     }
 
     /// The space of a volume or snapshot in each pool that has measured it, that of its `placement` first.
-    /// There is none below [`FeatureLevel::SPACE_USE`](basalt_model::FeatureLevel::SPACE_USE), and members of
-    /// release 0.2.0 refuse the call.
     pub async fn space_of(&self, id: VolumeId) -> Result<Vec<SpaceUse>, ClientError> {
         let request = api::ListSpaceRequest { id: id.to_string(), ..api::ListSpaceRequest::default() };
         Ok(self.list_space(request).await?.items)

@@ -31,8 +31,7 @@ impl Client {
         Ok(items(self.list_trash(request).await?.trash)?.pop())
     }
 
-    /// The volume of this id as it was before its deletion; `None` if it is not in the trash. Members of
-    /// release 0.2.0 know of none.
+    /// The volume of this id as it was before its deletion; `None` if it is not in the trash.
     pub async fn trashed_volume(&self, id: VolumeId) -> Result<Option<Volume>, ClientError> {
         let request = api::ListTrashRequest { id: id.to_string(), ..api::ListTrashRequest::default() };
         Ok(self.list_trash(request).await?.volume.map(wire::volume::decode).transpose()?)

@@ -99,7 +99,7 @@ impl<D: Disk> Member<D> {
     /// # Errors
     /// This member does not lead.
     pub fn keys(&mut self, request: KeysRequest) -> Result<ReadResult, RequestError> {
-        if !self.leads() {
+        if !self.ready_to_lead() {
             let leader = self.group.status().leader.filter(|leader| *leader != self.config.member.id);
             return Err(RequestError::NotLeader { leader });
         }

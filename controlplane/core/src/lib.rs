@@ -9,6 +9,7 @@ pub mod api;
 
 mod cordons;
 mod entropy;
+mod floor;
 mod founding;
 mod history;
 mod keys;

@@ -10,12 +10,12 @@ use crate::running_time::Stopwatch;
 use crate::scheduling::Scheduling;
 use crate::sessions::Sessions;
 use basalt_clock::{Instant, Random, SeededRandom, mark, planted};
-use basalt_model::{Command, DiskId, Member as Listed, MemberId, Revision, State};
+use basalt_model::{Command, DiskId, FeatureLevel, Member as Listed, MemberId, Revision, State};
 use basalt_raft::{
     Applied, Disk, Group, GroupConfig, GroupStatus, Log, LogConfig, LogError, Membership, PeerRefusal,
     Progress,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Most rounds of work in one call; the next call does the rest.
 const ROUNDS_MAX: u32 = 64;
@@ -41,7 +41,7 @@ pub struct Member<D: Disk> {
     pub(crate) sessions: Sessions,
     pub(crate) data_keys: DataKeys,
     pub(crate) stopwatch: Option<Stopwatch>,
-    /// Set while this member leads a cluster that may have replicas.
+    /// Set while this member is ready to lead.
     pub(crate) scheduling: Option<Scheduling>,
     pub(crate) history: History,
     pub(crate) outputs: Outputs,
@@ -55,11 +55,16 @@ pub struct Member<D: Disk> {
     pub(crate) opened: Instant,
     /// Members that peers have introduced while this member has not joined.
     pub(crate) introduced: BTreeMap<MemberId, Listed>,
+    /// Members of unsupported releases that the log has named.
+    pub(crate) too_old: BTreeSet<MemberId>,
     pub(crate) failed: Option<Fatal>,
     /// Ticks until the next announcement.
     pub(crate) announce_in: u64,
     /// Term in which this member leads and has applied all entries of earlier terms.
     ready_term: Option<u64>,
+    /// Feature level of the last snapshot. A raise ends with a snapshot, so that no entry of the former level
+    /// is replayed again.
+    snapshot_level: FeatureLevel,
     last_tick: Instant,
     last_status: Option<Status>,
 }
@@ -93,6 +98,7 @@ impl<D: Disk> Member<D> {
         }
         Ok(Self {
             history: History::new(state.revision(), config.limits.history),
+            snapshot_level: state.level(),
             run_id: random.next_u64(),
             config,
             group,
@@ -112,6 +118,7 @@ impl<D: Disk> Member<D> {
             heard: BTreeMap::new(),
             opened: now.monotonic,
             introduced: BTreeMap::new(),
+            too_old: BTreeSet::new(),
             failed: None,
             announce_in: 0,
             ready_term: None,
@@ -154,6 +161,7 @@ impl<D: Disk> Member<D> {
             self.tick_cordons();
             self.tick_socket_keys();
             self.tick_announcements();
+            self.tick_floor();
             self.reconcile_membership();
         }
     }
@@ -176,9 +184,10 @@ impl<D: Disk> Member<D> {
                 break;
             }
         }
-        if self.group.wants_snapshot() {
+        if self.group.wants_snapshot() || self.state.level() > self.snapshot_level {
             let data = self.state.encode()?;
             self.group.save_snapshot(data)?;
+            self.snapshot_level = self.state.level();
         }
         let status = self.status();
         if self.last_status.as_ref().is_none_or(|last| differs(last, &status)) {
@@ -201,6 +210,7 @@ impl<D: Disk> Member<D> {
                     let index = snapshot.index;
                     self.state =
                         State::decode(&snapshot.data).map_err(|source| Fatal::Snapshot { index, source })?;
+                    self.snapshot_level = self.state.level();
                     self.fail_proposals(&RequestError::Uncertain);
                     let revision = self.state.revision();
                     self.history.restart(revision);
@@ -283,13 +293,13 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Returns true when this member leads.
-    pub(crate) fn leads(&self) -> bool {
-        self.ready_to_lead()
+    /// Returns true if this member leads a cluster that has reached the floor.
+    pub(crate) fn ready_to_lead(&self) -> bool {
+        self.leads() && self.has_reached_floor()
     }
 
     /// Returns true if this member leads and has applied all entries of earlier terms.
-    pub(crate) fn ready_to_lead(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         let status = self.group.status();
         status.is_leader && self.ready_term == Some(status.term) && !self.is_expelled()
     }

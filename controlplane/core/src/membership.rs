@@ -26,7 +26,7 @@ enum Next {
 impl<D: Disk> Member<D> {
     /// Proposes the next step, if there is one and none is under way.
     pub(crate) fn reconcile_membership(&mut self) {
-        if !self.ready_to_lead() || self.group.membership_changing() {
+        if !self.leads() || self.group.membership_changing() {
             return;
         }
         let membership = self.group.membership();

@@ -175,7 +175,8 @@ impl<D: Disk> Member<D> {
         if member.id != from || member.disk != Some(disk) {
             return;
         }
-        if !self.ready_to_lead() {
+        self.warn_if_too_old(&member);
+        if !self.leads() {
             let members = self.state.members();
             if members.get(&from).is_none_or(|listed| listed.disk.is_none()) && !members.is_empty() {
                 mark!("newcomer-introduced");
@@ -190,7 +191,7 @@ impl<D: Disk> Member<D> {
             None => self.send_to(from, Some(disk), PeerBody::Refused(PeerRefusal::Unknown)),
             Some(listed) => {
                 let merged = Listed { replaces: listed.replaces, ..member };
-                if *listed != merged {
+                if *listed != merged && merged.supports >= self.state.level() {
                     self.propose_own(Topic::Member(from), Body::PutMember(merged));
                 }
             }
@@ -231,7 +232,7 @@ impl<D: Disk> Member<D> {
         }
         self.announce_in = ANNOUNCE_TICKS;
         self.retry_sessions();
-        if self.ready_to_lead() {
+        if self.leads() {
             self.list_initial_members();
         }
         let id = self.config.member.id;
@@ -242,11 +243,11 @@ impl<D: Disk> Member<D> {
         }
         // The leader does not notify a removed member. So a member that is outside the group, or hears
         // nobody, keeps announcing itself in order to be refused.
-        let alone = !self.ready_to_lead() && (!self.is_in_group(id) || self.hears_nobody());
+        let alone = !self.leads() && (!self.is_in_group(id) || self.hears_nobody());
         if listed == Some(&me) && !alone {
             return;
         }
-        if self.ready_to_lead() {
+        if self.leads() {
             return self.propose_own(Topic::Member(id), Body::PutMember(me));
         }
         let mut peers: BTreeSet<MemberId> = self.config.peers.iter().copied().collect();

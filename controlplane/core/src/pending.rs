@@ -44,6 +44,8 @@ pub(crate) enum Topic {
     RunningTime,
     /// A member's entry.
     Member(MemberId),
+    /// The raise of an older state to the floor.
+    Floor,
 }
 
 /// Proposal in flight.

@@ -100,12 +100,15 @@ fn begin_incarnation<D: Disk>(
         outcome.result.map(|_| ()).map_err(Fatal::Recovery)
     };
     let me = Member { disk: Some(log.identity().disk), replaces: None, ..config.member.clone() };
-    let supports = me.supports.max(FeatureLevel::FIRST);
     let retired: Vec<Member> =
         state.members().values().filter(|member| member.id != me.id).cloned().collect();
-    apply(&mut state, Body::PutMember(Member { supports, ..me }))?;
+    apply(&mut state, Body::PutMember(me))?;
     for member in &retired {
         apply(&mut state, Body::RemoveMember { id: member.id })?;
+    }
+    // The new incarnation begins by the present rules, which allow for disks that are newer than the state.
+    if state.level() < FeatureLevel::FLOOR {
+        apply(&mut state, Body::SetFeatureLevel { level: FeatureLevel::FLOOR })?;
     }
     let incarnation = Incarnation(state.incarnation().0 + 1);
     apply(&mut state, Body::StartIncarnation { incarnation })?;

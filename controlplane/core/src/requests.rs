@@ -5,8 +5,8 @@ use crate::member::Member;
 use crate::pending::{Batch, PendingRead, Proposal, Purpose, Topic};
 use basalt_clock::{mark, planted};
 use basalt_model::{
-    Body, Claim, Command, FeatureLevel, MemberId, Mutation, Outcome, Placement, Receipt, Refusal, RequestId,
-    RequestKey, Revision, VolumeId,
+    Body, Claim, Command, MemberId, Mutation, Outcome, Placement, Receipt, Refusal, RequestId, RequestKey,
+    Revision, VolumeId,
 };
 use basalt_raft::{Disk, ProposeError};
 use fnv::FnvHasher;
@@ -49,6 +49,9 @@ impl<D: Disk> Member<D> {
             let leader = self.group.status().leader.filter(|leader| *leader != self.config.member.id);
             return self.fail(reply_to, RequestError::NotLeader { leader });
         }
+        if let Some(error) = self.floor_error(&mutation) {
+            return self.fail(reply_to, error);
+        }
         let digest = digest_of(&mutation);
         if self.proposals.join(&id, digest, reply_to) {
             mark!("request-joined");
@@ -73,14 +76,9 @@ impl<D: Disk> Member<D> {
     }
 
     fn mark_expendable(&mut self, id: RequestId, snapshot: VolumeId, reply_to: ReplyTo) {
-        if !self.leads() {
+        if !self.ready_to_lead() {
             let leader = self.group.status().leader.filter(|leader| *leader != self.config.member.id);
             return self.fail(reply_to, RequestError::NotLeader { leader });
-        }
-        // An older member could not read the command.
-        let (needed, level) = (FeatureLevel::EXPENDABLE, self.state.level());
-        if level < needed {
-            return self.fail(reply_to, RequestError::Refused(Refusal::FeatureLevel { needed, level }));
         }
         let mut hasher = FnvHasher::default();
         hasher.write(&snapshot.to_bytes());
@@ -412,7 +410,7 @@ mod tests {
             Mutation::AddMember { id, peer_address: peer_address.clone(), api_address: api_address.clone() },
             Mutation::RemoveMember { id },
             Mutation::ReplaceMember { old: id, new: other, peer_address, api_address },
-            Mutation::SetFeatureLevel { level: FeatureLevel::TRASH },
+            Mutation::SetFeatureLevel { level: FeatureLevel(5) },
         ]
     }
 

@@ -5,7 +5,7 @@ use crate::cordons::FIRST_REVIEW;
 use crate::member::Member;
 use crate::pending::Topic;
 use crate::running_time::Stopwatch;
-use basalt_model::{Body, FeatureLevel, NodeName, Scheduler};
+use basalt_model::{Body, NodeName, Scheduler};
 use basalt_raft::Disk;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,7 +30,7 @@ impl<D: Disk> Member<D> {
     /// Advances the scheduler's clock, and tells it which daemons are responsive. A daemon may miss one
     /// heartbeat.
     pub(crate) fn tick_scheduling(&mut self) {
-        if !self.ready_to_lead() || self.state.level() < FeatureLevel::REPLICATION {
+        if !self.ready_to_lead() {
             return;
         }
         let (state, now) = (&self.state, self.now.monotonic);

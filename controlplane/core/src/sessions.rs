@@ -218,8 +218,7 @@ impl<D: Disk> Member<D> {
     }
 
     /// Returns the protocol versions that the feature level allows. An older daemon would be unsafe: it would
-    /// create a thin volume thick, let hosts write despite read-only flags or reservations, or serve data in
-    /// the trash.
+    /// ignore the parts of its desired state that it does not know.
     fn protocol(&self) -> (u32, u32) {
         (self.state.level().node_protocol(), NODE_PROTOCOL.1)
     }
@@ -424,7 +423,7 @@ impl<D: Disk> Member<D> {
         };
         let confirmed = self.confirmed(session);
         let pending_reservations = self.pending_reservations(session);
-        let changed = self.state.news(&self.report_of(session, node));
+        let changed = self.state.report_to_propose(self.report_of(session, node));
         let live = node.liveness.is_live();
         if let Some(session) = self.sessions.sessions.get_mut(&id) {
             session.settled =

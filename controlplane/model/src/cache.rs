@@ -147,10 +147,6 @@ impl PoolSpec {
 }
 
 impl NodeSpec {
-    pub(crate) fn has_cache(&self) -> bool {
-        self.pools.values().any(|pool| pool.cache.is_some())
-    }
-
     /// Refuses caches that are wrong in any state.
     pub(crate) fn check_caches(&self) -> Result<(), CacheRefusal> {
         let mut taken: BTreeSet<_> = self.pools.values().flat_map(|pool| &pool.disks).collect();

@@ -12,6 +12,7 @@ use crate::ids::{
 };
 use crate::key::KeyChange;
 use crate::node::{Liveness, NodeObserved, NodeSpec};
+use crate::old_levels;
 use crate::placement::Placement;
 use crate::replication::{Drain, LinkKey, RepairPolicy};
 use crate::reservation::KeepReservation;
@@ -20,7 +21,7 @@ use crate::spec;
 use crate::state::Member;
 use crate::trash::TrashObserved;
 use crate::volume::{Volume, VolumeIdentity, VolumeObserved, VolumeSpec};
-use basalt_desired::{SpaceReport, Transport};
+use basalt_desired::SpaceReport;
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -223,7 +224,7 @@ pub enum Body {
         name: VolumeName,
         /// Node of the replica to keep.
         node: NodeName,
-        /// Ids under which the other replicas go to the trash; none below [`FeatureLevel::RECORDS`].
+        /// Ids under which the other replicas go to the trash; an old entry has none.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         trash_ids: Vec<VolumeId>,
     },
@@ -311,73 +312,20 @@ pub enum Body {
 }
 
 impl Body {
-    /// Lowest level at which all members understand the command.
+    /// Level that the envelope names. A command that release 0.3.0 understands names the first level, so that
+    /// it can also raise an older state to the floor.
     pub(crate) fn level(&self) -> FeatureLevel {
-        if matches!(self, Body::CreateVolume(create) if create.spec.replicas_rise) {
-            return FeatureLevel::DEFAULT_REPLICAS;
-        }
-        if matches!(self, Body::CreateVolume(create) if create.spec.encrypted) {
-            return self.policy_level().unwrap_or(FeatureLevel::FIRST).max(FeatureLevel::SECURITY);
-        }
-        if let Some(level) = self.policy_level() {
-            return level;
-        }
         match self {
-            Body::MarkExpendable { .. } => FeatureLevel::EXPENDABLE,
-            Body::RevertVolume(_) => FeatureLevel::BACKUPS,
-            Body::ImportSnapshot(_) => FeatureLevel::BACKUPS,
-            Body::ScrubVolume { .. } => FeatureLevel::CHECKSUMS,
-            Body::ChangeKey { .. } => FeatureLevel::SECURITY,
-            Body::RotateLinkKeys { .. } => FeatureLevel::LINK_ROTATION,
-            Body::CreateSnapshot(_) | Body::DeleteSnapshot { .. } | Body::ReleaseSnapshot { .. } => {
-                FeatureLevel::THIN
-            }
-            Body::Survey(_) | Body::Balance(_) => FeatureLevel::MAINTENANCE,
-            Body::PutNode { spec, .. } if spec.has_cache() => FeatureLevel::CACHE,
-            Body::PutNode { spec, .. } if spec.listens_by(Transport::Iscsi) => FeatureLevel::ISCSI,
-            Body::PutNode { spec, .. } if spec.needs_transports() => FeatureLevel::TRANSPORTS,
+            Body::CreateVolume(create) if create.spec.replicas_rise => FeatureLevel::DEFAULT_REPLICAS,
+            Body::CreateVolume(create) => spec::feature_level(create.spec.policy()),
+            Body::UpdateVolume { change, .. } => spec::feature_level(change.to_policy()),
             Body::SetAttachments { change, .. } if change.has_chap() => FeatureLevel::PROTECTED_PODS,
-            Body::SetAttachments { change, .. } if change.is_about_proofs() => FeatureLevel::LOGINS,
-            Body::SetAttachments { change, .. } if change.has_sockets() => FeatureLevel::TRANSPORTS,
-            Body::SetAttachments { .. } => FeatureLevel::ATTACHMENTS,
-            Body::SetClaimRecord { .. } => FeatureLevel::MAINTENANCE,
             Body::SetCordon { cordon: Some(cordon), .. } if cordon.policy == DrainPolicy::AcceptOutage => {
                 FeatureLevel::DEFAULT_REPLICAS
             }
-            Body::SetCordon { .. } | Body::ReviewCordons(_) => FeatureLevel::MAINTENANCE,
-            Body::MoveTarget { .. }
-            | Body::AcceptLoss { .. }
-            | Body::SetDrain { .. }
-            | Body::SetRepairPolicy { .. }
-            | Body::Schedule(_) => FeatureLevel::REPLICATION,
-            Body::CreateVolume(create) if create.mirror.is_some() => FeatureLevel::REPLICATION,
-            Body::UpdateVolume { change, .. } if change.is_about_replicas() => FeatureLevel::REPLICATION,
-            Body::AbandonPool { .. } => FeatureLevel::POOLS,
             Body::RenameNode { .. } => FeatureLevel::RENAME,
-            Body::KeepReservation(_) => FeatureLevel::RESERVATIONS,
-            Body::CountTime { .. } | Body::PurgeTrash { .. } | Body::SetRetention { .. } => {
-                FeatureLevel::TRASH
-            }
-            Body::CreateVolume(create) if create.restored_from.is_some() => FeatureLevel::THIN,
-            _ => FeatureLevel::FIRST,
+            _ => old_levels::FIRST,
         }
-    }
-
-    /// Highest level that the settings of a volume in the command need. Levels below that of iSCSI are not
-    /// recorded in the envelope; applying the command checks them.
-    fn policy_level(&self) -> Option<FeatureLevel> {
-        let replica_policy = match self {
-            Body::CreateVolume(create) => Some(&create.spec.replica_policy),
-            Body::UpdateVolume { change, .. } => change.replica_policy.as_ref(),
-            _ => None,
-        };
-        let follows = replica_policy.filter(|policy| policy.follow_pod).map(|_| FeatureLevel::MAINTENANCE);
-        let policy = match self {
-            Body::CreateVolume(create) => create.spec.policy(),
-            Body::UpdateVolume { change, .. } => change.to_policy(),
-            _ => return None,
-        };
-        spec::feature_levels(policy).chain(follows).max().filter(|level| *level >= FeatureLevel::ISCSI)
     }
 }
 
@@ -454,10 +402,10 @@ pub struct ReportNode {
     /// The trash that changed, likewise.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub trash: BTreeMap<VolumeId, TrashObserved>,
-    /// The measurements of space that changed, likewise; none below [`FeatureLevel::SPACE_USE`].
+    /// The measurements of space that changed, likewise.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub space: BTreeMap<VolumeId, SpaceReport>,
-    /// The copies from which the state has something to learn; none below [`FeatureLevel::NEWER_DISKS`].
+    /// The copies from which the state has something to learn.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub newer: BTreeMap<VolumeId, basalt_desired::NewerCopy>,
 }

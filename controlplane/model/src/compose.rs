@@ -1,7 +1,7 @@
 //! Commands from mutations: the leader decides identifiers, placement and sizes before it proposes.
 
 use crate::attachment::AttachmentChange;
-use crate::command::{Body, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel};
+use crate::command::{Body, CreateMirror, CreateSnapshot, CreateVolume};
 use crate::copy_size::{Arrivals, CopySize};
 use crate::ids::{Bytes, MemberId, NodeName, ObjectUid, PoolName, SnapshotName, VolumeId, VolumeName};
 use crate::mutation::Mutation;
@@ -66,10 +66,7 @@ impl State {
                 Body::SetAttachments { name, uid, change }
             }
             Mutation::SetClaimRecord { name, uid, record } => Body::SetClaimRecord { name, uid, record },
-            Mutation::DeleteVolume { name, uid, retention } => {
-                let retention = retention.filter(|_| self.level() >= FeatureLevel::TRASH);
-                Body::DeleteVolume { name, uid, retention }
-            }
+            Mutation::DeleteVolume { name, uid, retention } => Body::DeleteVolume { name, uid, retention },
             Mutation::ReleaseVolume { name, uid } => Body::ReleaseVolume { name, uid },
             Mutation::CreateSnapshot { name, uid, volume, adopt } => {
                 let id = adopt.unwrap_or_else(|| new_id(random));
@@ -86,8 +83,8 @@ impl State {
                 Body::MoveTarget { name, to }
             }
             Mutation::AcceptLoss { name, node } => {
-                let count = if self.level() >= FeatureLevel::RECORDS { ReplicaId::PER_VOLUME_MAX } else { 0 };
-                Body::AcceptLoss { name, node, trash_ids: (0..count).map(|_| new_id(random)).collect() }
+                let trash_ids = (0..ReplicaId::PER_VOLUME_MAX).map(|_| new_id(random)).collect();
+                Body::AcceptLoss { name, node, trash_ids }
             }
             Mutation::SetCordon { node, cordon } => Body::SetCordon { node, cordon },
             Mutation::SetDrain { node, drain, active } => Body::SetDrain { node, drain, active },
@@ -115,15 +112,9 @@ impl State {
             Mutation::SetRetention { retention } => Body::SetRetention { retention },
             Mutation::SetFeatureLevel { level } => Body::SetFeatureLevel { level },
         };
-        needs(self, body.level())?;
+        self.level.allows(body.level())?;
         Ok(body.into())
     }
-}
-
-/// Refuses a command that older members could not read.
-fn needs(state: &State, needed: FeatureLevel) -> Result<(), Refusal> {
-    let level = state.level();
-    if level < needed { Err(Refusal::FeatureLevel { needed, level }) } else { Ok(()) }
 }
 
 pub(crate) fn new_id(random: &mut dyn Random) -> VolumeId {
@@ -144,7 +135,7 @@ fn add_socket_logins(
     name: &VolumeName,
     change: &mut AttachmentChange,
 ) {
-    let Some(volume) = state.volume_named(name).filter(|_| state.level() >= FeatureLevel::LOGINS) else {
+    let Some(volume) = state.volume_named(name) else {
         return;
     };
     let open = volume.attachments.wanted();
@@ -179,7 +170,7 @@ fn new_member(
         replaces,
         peer_address,
         api_address,
-        supports: present.map_or(FeatureLevel::FIRST.max(state.level()), |member| member.supports),
+        supports: present.map_or(state.level(), |member| member.supports),
         version: present.map_or_else(String::new, |member| member.version.clone()),
     };
     match member.address_taken(state.members().values().chain([me])) {
@@ -201,9 +192,6 @@ pub(crate) fn create_volume(
     let known = state.volume_named(&name).or_else(|| adopt.and_then(|id| state.volumes().get(&id)));
     state.fill_in_replicas(&mut spec, known.or_else(|| state.trash().volume(adopt?)));
     state.check_replicas(&spec)?;
-    if spec.encrypted {
-        needs(state, FeatureLevel::SECURITY)?;
-    }
     spec.checksums = checksums_for(state, &spec, adopt.is_some());
     // The hint stays out of the log, so it needs no feature level.
     let preferred = spec.selector.preferred.take();
@@ -263,7 +251,6 @@ pub(crate) fn create_volume(
 fn checksums_for(state: &State, spec: &VolumeSpec, is_adopted: bool) -> Option<bool> {
     let source = spec.source.as_ref().and_then(|name| state.snapshot_named(name));
     let has_checksums = match source.map(|snapshot| snapshot.policy.checksums) {
-        _ if state.level() < FeatureLevel::CHECKSUMS => spec.has_checksums(),
         _ if is_adopted => return spec.checksums,
         Some(true) if spec.is_clone() => true,
         inherited => spec.checksums.or(inherited).unwrap_or(true),
@@ -273,7 +260,6 @@ fn checksums_for(state: &State, spec: &VolumeSpec, is_adopted: bool) -> Option<b
 
 /// The snapshot that a new volume is restored from.
 fn source_of<'a>(state: &'a State, name: &SnapshotName) -> Result<&'a Snapshot, Refusal> {
-    needs(state, FeatureLevel::THIN)?;
     let snapshot =
         state.snapshot_named(name).ok_or_else(|| Refusal::NoSuchSnapshot { snapshot: name.clone() })?;
     if snapshot.is_usable() {

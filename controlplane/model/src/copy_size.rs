@@ -2,7 +2,7 @@
 //! (docs/internals/control-plane-replication.md).
 //!
 //! A volume with its snapshots takes the sum of their charges (`space_use.rs`). A clone's charge leaves out
-//! the data that it shares, and below feature level 20 no charge is known. Then the mapped bytes give bounds.
+//! the data that it shares, and a new replica has no charge yet. Then the mapped bytes give bounds.
 
 use crate::ids::{Bytes, VolumeId};
 use crate::placement::Placement;

@@ -55,9 +55,10 @@ impl State {
                 .map(|tombstone| of_tombstone(tombstone, replica(tombstone)))
                 .collect(),
             trash: kept.map(|entry| of_trash(cluster, entry, name)).collect(),
-            reservations: self.reservations_on(name),
+            reservations: Some(self.reservations_on(name)),
             unsafe_no_iommu: node.spec.unsafe_no_iommu,
-            allocate_by_chunk: self.level >= FeatureLevel::CHUNKS,
+            // Daemons of release 0.3.0 allocate by extent without this switch.
+            allocate_by_chunk: true,
             log_checksums: self.level >= FeatureLevel::CHECKSUM_LOG,
             foreign_pools: self.foreign_pools(node),
             sockets: self.sockets_on(name).filter_map(|id| self.desired_socket(id, name)).collect(),
@@ -254,7 +255,7 @@ fn of_snapshot(state: &State, snapshot: &Snapshot) -> DesiredVolume {
         provision: provision(snapshot.taken_at.is_some()),
         expendable: false,
         in_backup: false,
-        provenance: state.provenance_of_snapshot(snapshot),
+        provenance: snapshot.provenance(),
         nqn,
         nsid,
         uuid: uuid.into_bytes(),

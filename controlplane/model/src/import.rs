@@ -4,7 +4,7 @@
 //! An import may take hours, so it reserves the space of the volume that will be restored from it. The
 //! reservation passes to that volume, or to the next import that has this one as its base.
 
-use crate::command::{Body, FeatureLevel};
+use crate::command::Body;
 use crate::compose::{Composed, new_id};
 use crate::copy_size::CopySize;
 use crate::ids::{Bytes, NodeName, ObjectUid, SnapshotName, VolumeId, VolumeName};
@@ -129,17 +129,13 @@ impl State {
         uid: Option<ObjectUid>,
         mut request: ImportRequest,
     ) -> Result<Composed, Refusal> {
-        if self.level < FeatureLevel::BACKUPS {
-            return Err(Refusal::FeatureLevel { needed: FeatureLevel::BACKUPS, level: self.level });
-        }
         self.fill_in_replicas(&mut request.spec, None);
         let (placement, reserved) = match self.snapshot_named(&name) {
             // `apply` decides whether this is the same request.
             Some(present) => (present.placement.clone(), Vec::new()),
             None => {
                 let base = self.check_import(&request)?;
-                let is_internal = Snapshot::is_internal_owner(uid.as_ref());
-                let may_convert = is_internal && self.level >= FeatureLevel::RELEASE_0_3;
+                let may_convert = Snapshot::is_internal_owner(uid.as_ref());
                 let placement =
                     self.place_import(reserved, &request, base, may_convert).map_err(Refusal::NoFit)?;
                 let claim = self.claim_of(&placement, request.demand(base));

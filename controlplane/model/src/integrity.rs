@@ -6,6 +6,7 @@
 use crate::command::FeatureLevel;
 use crate::ids::{NodeName, SnapshotName, Timestamp};
 use crate::node::Problem;
+use crate::old_levels::OldRule;
 use crate::placement::Placement;
 use crate::replication::Replication;
 use crate::snapshot::Snapshot;
@@ -333,9 +334,9 @@ fn holders<'a>(
 }
 
 /// Sums the found blocks of all replicas, in sync or not, so that the return of one is no new finding.
-/// Returns `None` without replicas, and while a member of an older release must compute the same summary.
+/// Returns `None` without replicas.
 fn found_by_all(replication: Option<&Replication>, level: FeatureLevel) -> Option<u64> {
-    let replicas = &replication.filter(|_| level >= FeatureLevel::RELEASE_0_3)?.replicas;
+    let replicas = &replication.filter(|_| !OldRule::FoundInSyncOnly.holds_at(level))?.replicas;
     let reports = replicas.iter().filter_map(|replica| report(&replica.internal.observed));
     Some(reports.map(|seen| seen.found).fold(0, u64::saturating_add))
 }

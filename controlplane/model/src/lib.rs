@@ -48,6 +48,7 @@ mod health;
 mod import;
 mod index;
 mod integrity;
+mod old_levels;
 mod origin;
 mod provenance;
 mod release;

@@ -11,8 +11,8 @@ use crate::socket::SocketObserved;
 use crate::space::OverProvisioning;
 use crate::volume::Tombstone;
 use basalt_desired::{
-    Cores, DiskDriver, DiskHealth, Listener, NvmeName, NvmeReport, PoolHealth, Reason, Transport,
-    UnlistedReplica, VacantDisk,
+    Cores, DiskDriver, DiskHealth, Listener, NvmeReport, PoolHealth, Reason, Transport, UnlistedReplica,
+    VacantDisk,
 };
 use basalt_ids::PoolLayout;
 use serde::{Deserialize, Serialize};
@@ -160,15 +160,6 @@ impl NodeSpec {
     /// Returns true if the disks of a pool are to be driven from user space.
     pub fn uses_vfio(&self) -> bool {
         self.pools.values().any(|pool| pool.driver == DiskDriver::Vfio)
-    }
-
-    /// Returns true if it needs [`FeatureLevel::TRANSPORTS`](crate::FeatureLevel::TRANSPORTS).
-    pub(crate) fn needs_transports(&self) -> bool {
-        let mut disks = self.pools.values().flat_map(|pool| &pool.disks);
-        self.unsafe_no_iommu
-            || self.uses_vfio()
-            || self.listens_by(Transport::Rdma)
-            || disks.any(|disk| disk.as_str().parse::<NvmeName>().is_ok())
     }
 }
 

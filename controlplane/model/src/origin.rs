@@ -1,7 +1,7 @@
 //! Origins: the snapshots whose data thin restored volumes share (docs/internals/replication-protocol.md).
 
-use crate::command::FeatureLevel;
 use crate::ids::VolumeId;
+use crate::old_levels::OldRule;
 use crate::replication::Replica;
 use crate::snapshot::Snapshot;
 use crate::state::State;
@@ -18,13 +18,14 @@ impl State {
     /// Origin of a clone, while that exists.
     pub(crate) fn origin_of(&self, clone: VolumeId) -> Option<&Snapshot> {
         let origin = self.snapshots.get(&self.volumes.get(&clone)?.origin()?)?;
-        (self.level >= FeatureLevel::SPACE && origin.taken_at.is_some() && !origin.is_going())
+        (!OldRule::NoOrigins.holds_at(self.level) && origin.taken_at.is_some() && !origin.is_going())
             .then_some(origin)
     }
 
     /// Clones of a snapshot, by id.
     pub(crate) fn clones_of(&self, origin: VolumeId) -> impl Iterator<Item = &Volume> {
-        let ids = self.index.clones_by_origin.get(&origin).filter(|_| self.level >= FeatureLevel::SPACE);
+        let ids =
+            self.index.clones_by_origin.get(&origin).filter(|_| !OldRule::NoOrigins.holds_at(self.level));
         ids.into_iter().flatten().filter_map(|id| self.volumes.get(id))
     }
 

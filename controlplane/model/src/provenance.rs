@@ -1,7 +1,6 @@
 //! Facts about a volume or snapshot that its nodes store with the data, so that they outlive the control
 //! plane (docs/internals/newer-disks.md).
 
-use crate::command::FeatureLevel;
 use crate::ids::{ObjectUid, Timestamp, VolumeId, VolumeName};
 use crate::revert::Reverts;
 use crate::snapshot::Snapshot;
@@ -66,7 +65,7 @@ impl Facts {
 impl State {
     /// Record of a volume. One that has never changed needs none, which spares its creation a write.
     pub(crate) fn provenance_of_volume(&self, volume: &Volume) -> Option<Provenance> {
-        if self.level < FeatureLevel::NEWER_DISKS || (volume.generation == 1 && volume.reverts.is_none()) {
+        if volume.generation == 1 && volume.reverts.is_none() {
             return None;
         }
         let role = match volume.lifecycle {
@@ -92,23 +91,23 @@ impl State {
         let whole = facts.encode(adopted).filter(|it| it.text.len() <= Provenance::TEXT_BYTES_MAX);
         whole.or_else(|| Facts { hosts: None, ..facts }.encode(adopted))
     }
+}
 
+impl Snapshot {
     /// Record of a snapshot that was taken, or of an import.
-    pub(crate) fn provenance_of_snapshot(&self, snapshot: &Snapshot) -> Option<Provenance> {
-        if self.level < FeatureLevel::NEWER_DISKS
-            || (snapshot.taken_at.is_none() && snapshot.import.is_none())
-        {
+    pub(crate) fn provenance(&self) -> Option<Provenance> {
+        if self.taken_at.is_none() && self.import.is_none() {
             return None;
         }
-        let role = if snapshot.lifecycle == Lifecycle::Active { Role::Active } else { Role::Released };
+        let role = if self.lifecycle == Lifecycle::Active { Role::Active } else { Role::Released };
         Facts {
             role,
-            uid: snapshot.uid.clone(),
+            uid: self.uid.clone(),
             hosts: None,
             reverts: None,
-            taken: snapshot.taken_at.map(|time| (snapshot.source, time)),
-            block_size: snapshot.imported_block_size(),
-            volume: snapshot.import.is_some().then(|| snapshot.volume.clone()),
+            taken: self.taken_at.map(|time| (self.source, time)),
+            block_size: self.imported_block_size(),
+            volume: self.import.is_some().then(|| self.volume.clone()),
         }
         .encode(0)
     }

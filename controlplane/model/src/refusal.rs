@@ -39,7 +39,9 @@ pub enum Refusal {
         level: FeatureLevel,
     },
     /// A member does not support the feature level.
-    #[error("member {member} supports feature level {supported}, not {needed}; upgrade it first")]
+    #[error(
+        "member {member} supports feature level {supported}, not {needed}; upgrade it first, or remove it if it is gone permanently"
+    )]
     MemberTooOld {
         /// The member.
         member: MemberId,

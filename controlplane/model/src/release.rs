@@ -45,7 +45,7 @@ impl State {
     }
 
     /// Returns the problem of a running node with guests that would lose their disks. Only the leader's
-    /// review asks: members of release 0.2.0 must apply its verdicts alike.
+    /// review asks: stored verdicts must keep their effect.
     fn guests_on(&self, name: &NodeName) -> Option<Problem> {
         let node = self.nodes.get(name)?;
         let named =

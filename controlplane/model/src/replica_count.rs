@@ -74,7 +74,6 @@ impl State {
         if spec.replicas == VolumeSpec::REPLICAS_UNSTATED {
             (spec.replicas, spec.replicas_rise) = match existing {
                 Some(Volume { spec, .. }) => (spec.replicas, spec.replicas_rise),
-                None if self.level < FeatureLevel::REPLICATION => (1, false),
                 None => (self.default_replicas(&spec.selector), self.level >= FeatureLevel::DEFAULT_REPLICAS),
             };
         }

@@ -1,7 +1,6 @@
 //! Replicas of volumes and snapshots, and the policies for them
 //! (docs/internals/control-plane-replication.md).
 
-use crate::command::FeatureLevel;
 use crate::ids::{Bytes, Epoch, NodeName, PoolName, RunningTime, VolumeName};
 use crate::node::Problem;
 use crate::placement::{NoFit, Placement};
@@ -74,15 +73,15 @@ pub struct ReplicationInternal {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Links {
     pub(crate) key: LinkKey,
-    /// True if the key has never travelled in clear text. Links then prove it, and never send it.
+    /// True if the key has never travelled in clear text. Without the flag, no link opens.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) authenticated: bool,
 }
 
 impl Links {
-    /// Links with a key that was just drawn, in a cluster at `level`.
-    pub(crate) fn fresh(key: LinkKey, level: FeatureLevel) -> Self {
-        Self { key, authenticated: level >= FeatureLevel::SECURITY }
+    /// Links with a key that was just drawn.
+    pub(crate) fn fresh(key: LinkKey) -> Self {
+        Self { key, authenticated: true }
     }
 }
 
@@ -175,7 +174,17 @@ impl Replication {
 
     /// Returns true if the link key has travelled in clear text, or has expired.
     pub(crate) fn needs_link_key(&self) -> bool {
-        !self.internal.links.authenticated || self.link_key_expired
+        self.is_keyless() || self.link_key_expired
+    }
+
+    /// Returns true if the only key is one that an old release sent in clear text. The links are closed then.
+    pub(crate) fn is_keyless(&self) -> bool {
+        !self.internal.links.authenticated
+    }
+
+    /// Returns true if the target is on a replica that is out of sync.
+    pub(crate) fn is_target_stale(&self) -> bool {
+        self.target_replica().is_some_and(|target| !target.role.is_member())
     }
 
     /// Last report of the target's mirror, if it is about this epoch.

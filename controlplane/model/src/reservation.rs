@@ -1,6 +1,5 @@
 //! Reservations of hosts that outlive the daemon that serves the volume (`docs/reference/reservations.md`).
 
-use crate::command::FeatureLevel;
 use crate::ids::{Epoch, InstanceId, NodeName, VolumeId};
 use crate::state::State;
 use crate::volume::Lifecycle;
@@ -37,18 +36,16 @@ impl State {
         let from_target =
             has_target && volume.placement.node == request.node && volume.epoch == request.epoch;
         let kept = self.reservations.get(&request.volume).map_or((0, 0), |kept| (kept.life, kept.number));
-        self.level >= FeatureLevel::RESERVATIONS
-            && from_target
+        from_target
             && volume.lifecycle == Lifecycle::Active
             && request.reservation.life == kept.0
             && request.reservation.number > kept.1
             && request.reservation.state.len() <= Reservation::STATE_BYTES_MAX
     }
 
-    /// Recorded reservations of the volumes that a node serves; `None` while the cluster persists none.
-    pub(crate) fn reservations_on(&self, node: &NodeName) -> Option<BTreeMap<VolumeId, Reservation>> {
+    /// Recorded reservations of the volumes that a node serves.
+    pub(crate) fn reservations_on(&self, node: &NodeName) -> BTreeMap<VolumeId, Reservation> {
         let kept = |id: VolumeId| Some((id, self.reservations.get(&id)?.clone()));
-        let known = self.level >= FeatureLevel::RESERVATIONS;
-        known.then(|| self.volumes_on(node).filter_map(|volume| kept(volume.id)).collect())
+        self.volumes_on(node).filter_map(|volume| kept(volume.id)).collect()
     }
 }

@@ -1,7 +1,7 @@
 //! Reverts: a volume is exchanged for a restore of one of its snapshots, and is kept so that the exchange can
 //! be taken back (docs/internals/revert.md).
 
-use crate::command::{Body, CreateVolume, FeatureLevel};
+use crate::command::{Body, CreateVolume};
 use crate::compose::{Composed, create_volume};
 use crate::ids::{ObjectUid, SnapshotName, VolumeId, VolumeName};
 use crate::placement::{Placement, Selector};
@@ -214,9 +214,6 @@ impl State {
 
     /// Returns the volume of a request, if the request is allowed now.
     pub(crate) fn to_revert(&self, revert: &RevertVolume) -> Result<&Volume, Refusal> {
-        if self.level < FeatureLevel::BACKUPS {
-            return Err(Refusal::FeatureLevel { needed: FeatureLevel::BACKUPS, level: self.level });
-        }
         let volume = self.active(&revert.name, revert.uid.as_ref())?;
         let is_foreign =
             |name| self.snapshot_named(name).is_some_and(|snapshot| !volume.is_or_was(snapshot.source));

@@ -3,7 +3,6 @@
 //! A pool charges each chunk once, to the oldest volume or snapshot that holds it. So the charges in a pool
 //! add up to its use, and a volume with its snapshots takes the sum of their charges.
 
-use crate::command::FeatureLevel;
 use crate::ids::{Bytes, NodeName, VolumeId};
 use crate::placement::Placement;
 use crate::state::State;
@@ -85,8 +84,7 @@ impl State {
         reports: &BTreeMap<VolumeId, SpaceReport>,
     ) -> BTreeMap<VolumeId, SpaceReport> {
         let is_new = |(id, report): &(&VolumeId, &SpaceReport)| {
-            self.level >= FeatureLevel::SPACE_USE
-                && self.measured(**id, node) != Some(**report)
+            self.measured(**id, node) != Some(**report)
                 && self.pools_of(**id).iter().any(|at| at.node == *node)
         };
         reports.iter().filter(is_new).map(|(id, report)| (*id, *report)).collect()

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::FeatureLevel;
 use crate::ids::{Bytes, SnapshotName};
+use crate::old_levels;
 use crate::placement::Selector;
 use crate::replication::ReplicaPolicy;
 use crate::volume::{AllowedHosts, ReclaimPolicy};
@@ -335,38 +336,22 @@ impl VolumeChange {
         ];
         fields.into_iter().filter(|field| *field != Self::default())
     }
-
-    /// Returns true if it asks for more than one replica, or for rules about replicas.
-    pub(crate) fn is_about_replicas(&self) -> bool {
-        self.replicas.is_some_and(|count| count != 1)
-            || self.replica_policy.as_ref().is_some_and(|policy| !policy.is_default())
-    }
 }
 
-/// Returns the feature level of each setting that is in use, in ascending order.
-pub(crate) fn feature_levels(policy: VolumePolicy) -> impl Iterator<Item = FeatureLevel> {
+/// Returns the feature level that the settings in use need.
+pub(crate) fn feature_level(policy: VolumePolicy) -> FeatureLevel {
     let VolumePolicy {
-        read_only,
-        iscsi,
-        uncached,
-        checksums,
-        scrub_interval,
+        read_only: _,
+        iscsi: _,
+        uncached: _,
+        checksums: _,
+        scrub_interval: _,
         scrub_request: _,
-        limits,
-        socket_protocol,
+        limits: _,
+        socket_protocol: _,
         unsafe_write_cache,
     } = policy;
-    [
-        (read_only, FeatureLevel::READ_ONLY),
-        (iscsi, FeatureLevel::ISCSI),
-        (uncached, FeatureLevel::CACHE),
-        (checksums || scrub_interval.is_some(), FeatureLevel::CHECKSUMS),
-        (!limits.is_default(), FeatureLevel::LIMITS),
-        (!socket_protocol.is_default(), FeatureLevel::CONTROLLERS),
-        (unsafe_write_cache, FeatureLevel::WRITE_CACHE),
-    ]
-    .into_iter()
-    .filter_map(|(is_used, level)| is_used.then_some(level))
+    if unsafe_write_cache { FeatureLevel::WRITE_CACHE } else { old_levels::FIRST }
 }
 
 #[cfg(test)]

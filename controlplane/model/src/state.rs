@@ -10,6 +10,7 @@ use crate::ids::{
 use crate::index::Index;
 use crate::key::Key;
 use crate::node::Node;
+use crate::old_levels;
 use crate::placement::{Demand, Placement};
 use crate::refusal::Refusal;
 use crate::replication::{Drain, RepairPolicy, ReplicaPolicy, Replication};
@@ -166,8 +167,8 @@ impl Default for State {
 
 impl State {
     /// Number of revisions for which a request id is remembered. A client must not retry a request for longer
-    /// than the cluster takes to apply this many commands. From [`FeatureLevel::REPLICATION`] on only
-    /// requests count, so that no failover pushes one out.
+    /// than the cluster takes to apply this many commands. Only requests count, so that no failover pushes
+    /// one out.
     pub const REQUEST_WINDOW: u64 = 16_384;
     /// Number of revisions that a recovery from a lost majority skips, so that none is ever used twice.
     /// Skipped revisions were never issued, and make no request id older.
@@ -176,8 +177,6 @@ impl State {
     pub const MAX_NODES: usize = 1_024;
     /// Maximum number of volumes, including those that are released or being deleted.
     pub const MAX_VOLUMES: usize = 131_072;
-    /// Maximum number of volumes below [`FeatureLevel::REPLICATION`].
-    pub(crate) const MAX_VOLUMES_BEFORE_REPLICATION: usize = 65_536;
     /// Maximum number of snapshots, including those that are released or being deleted.
     pub const MAX_SNAPSHOTS: usize = 65_536;
     /// Maximum number of members ever listed at once.
@@ -188,7 +187,7 @@ impl State {
         Self {
             cluster: None,
             incarnation: Incarnation(1),
-            level: FeatureLevel::FIRST,
+            level: old_levels::FIRST,
             revision: Revision(0),
             epoch_counter: 0,
             members: BTreeMap::new(),

@@ -8,6 +8,7 @@
 use crate::command::FeatureLevel;
 use crate::ids::{Bytes, NodeName, PoolName, Revision, RunningTime, Timestamp, VolumeId, VolumeName};
 use crate::index::edit;
+use crate::old_levels::OldRule;
 use crate::placement::Placement;
 use crate::refusal::RefusalKind;
 use crate::replication::{self, Replication};
@@ -443,7 +444,7 @@ impl Trash {
         }
         let kept = self.entries.values().filter(|entry| entry.purge.is_none());
         let snapshots = kept.clone().filter(|entry| entry.is_deleted_snapshot());
-        if level >= FeatureLevel::LIMITS && snapshots.clone().count() > Self::MAX / 2 {
+        if !OldRule::OldestTrashGoes.holds_at(level) && snapshots.clone().count() > Self::MAX / 2 {
             return snapshots.min_by_key(|entry| entry.deleted).map(Trashed::id);
         }
         kept.min_by_key(|entry| entry.deleted).map(Trashed::id)

@@ -6,7 +6,6 @@
 //! is the newest set once every replica that its records name has answered: a later set would have one of
 //! them as a member, and that would have stored it.
 
-use crate::command::FeatureLevel;
 use crate::ids::Epoch;
 use crate::replication::{Replica, Replication, Stage};
 use crate::volume::{Lifecycle, Volume, VolumeObserved};
@@ -21,10 +20,9 @@ impl Volume {
     ///
     /// Nobody is asked for a released volume. So a replica counts as moved there if its pool works and lacks
     /// it, and a later replica is in sync. A record that still names it keeps the set in doubt.
-    pub(crate) fn verified_set(&self, level: FeatureLevel) -> Option<(SetVersion, BTreeSet<ReplicaId>)> {
+    pub(crate) fn verified_set(&self) -> Option<(SetVersion, BTreeSet<ReplicaId>)> {
         let has_moved = |replica: &Replica, members: &BTreeSet<ReplicaId>| {
-            level >= FeatureLevel::NEWER_DISKS
-                && self.lifecycle == Lifecycle::Released
+            self.lifecycle == Lifecycle::Released
                 && replica.internal.observed.as_ref().is_some_and(VolumeObserved::is_missing)
                 && members.last() > Some(&replica.id)
         };
@@ -32,12 +30,12 @@ impl Volume {
     }
 
     /// Returns true if a released volume's set stays in doubt although every remaining replica has answered.
-    pub(crate) fn awaits_adoption(&self, level: FeatureLevel) -> bool {
+    pub(crate) fn awaits_adoption(&self) -> bool {
         let Some(set) = &self.replication else { return false };
         self.lifecycle == Lifecycle::Released
             && set.internal.stage == Stage::Verifying
             && set.replicas.iter().all(|replica| replica.is_lost() || replica.stored(self.epoch).is_some())
-            && self.verified_set(level).is_none()
+            && self.verified_set().is_none()
     }
 }
 

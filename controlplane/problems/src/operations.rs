@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use basalt_client::{Client, ClientError, MemberInfo};
-use basalt_model::{Cordon, FeatureLevel, KeyStage, KeyUser, KeyView, NodeName, RebalanceView};
+use basalt_model::{Cordon, KeyStage, KeyUser, KeyView, NodeName, RebalanceView};
 
 use crate::finding::id;
 use crate::{Finding, Subject};
@@ -27,17 +27,11 @@ pub async fn read_members(client: &Client) -> Result<Vec<MemberInfo>, ClientErro
 /// Returns the findings of cordons, the rebalance and keys. `progress` is as for [`of_rebalance`].
 pub async fn read_operations(
     client: &Client,
-    level: FeatureLevel,
     progress: fn(&RebalanceView) -> String,
 ) -> Result<Vec<Finding>, ClientError> {
-    let mut all = Vec::new();
-    if level >= FeatureLevel::MAINTENANCE {
-        all.extend(client.cordons().await?.iter().map(of_cordon));
-        all.extend(client.balance().await?.rebalance.and_then(|it| of_rebalance(&it, &progress(&it))));
-    }
-    if level >= FeatureLevel::SECURITY {
-        all.extend(client.keys().all().await?.items.iter().flat_map(of_key));
-    }
+    let mut all = Vec::from_iter(client.cordons().await?.iter().map(of_cordon));
+    all.extend(client.balance().await?.rebalance.and_then(|it| of_rebalance(&it, &progress(&it))));
+    all.extend(client.keys().all().await?.items.iter().flat_map(of_key));
     Ok(all)
 }
 

@@ -96,7 +96,6 @@ async fn relay(edge: &Edge, node: &NodeName, call: &[u8]) -> Result<Vec<u8>, Sta
     edge.driver.relay.call(node.as_str(), call).await.map_err(|error| {
         let words = format!("node {node}: {error}");
         match error {
-            RelayError::TooOld => errors::status(Code::FailedPrecondition, Reason::Unsupported, words),
             RelayError::TooLarge => errors::status(Code::InvalidArgument, Reason::Invalid, words),
             RelayError::Absent | RelayError::Busy | RelayError::Silent => not_now(words),
         }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use basalt_identity::CertificateFiles;
-use basalt_model::{FeatureLevel, MemberId};
+use basalt_model::MemberId;
 use basalt_settings::FileError;
 use basalt_telemetry::{LogFormat, LogsError};
 use serde::{Deserialize, Serialize};
@@ -68,10 +68,6 @@ pub(crate) struct Settings {
     #[arg(long, global = true, env = "BASALT_BOOTSTRAP", num_args = 0..=1, require_equals = true,
         default_missing_value = "true")]
     bootstrap: Option<bool>,
-    /// Feature level of a cluster that --bootstrap creates; a lower one allows a downgrade [default: the
-    /// highest]
-    #[arg(long, global = true, env = "BASALT_INITIAL_FEATURE_LEVEL", value_name = "LEVEL")]
-    initial_feature_level: Option<u32>,
     /// text or json
     #[arg(long, global = true, env = "BASALT_LOG_FORMAT")]
     log_format: Option<String>,
@@ -111,7 +107,6 @@ pub(crate) struct Config {
     pub(crate) peers: BTreeMap<MemberId, Addresses>,
     pub(crate) security: SecurityConfig,
     pub(crate) bootstrap: bool,
-    pub(crate) initial_level: FeatureLevel,
     pub(crate) log_format: LogFormat,
     pub(crate) log_filter: String,
 }
@@ -123,8 +118,6 @@ pub(crate) enum ConfigError {
     Missing { flag: &'static str, variable: String },
     #[error("--member-id must be greater than 0")]
     MemberId,
-    #[error("--initial-feature-level must be from {} to {}", FeatureLevel::FIRST, FeatureLevel::SUPPORTED)]
-    InitialLevel,
     #[error("--{flag}: {entry:?} is not ID=HOST:PORT with an ID greater than 0")]
     Peer { flag: &'static str, entry: String },
     #[error("give --tls-ca, --tls-cert and --tls-key, or --insecure-plaintext without them")]
@@ -154,10 +147,6 @@ impl Settings {
                 others.insert(id, Addresses { peer, api });
             }
         }
-        let initial_level = self.initial_feature_level.map_or(FeatureLevel::SUPPORTED, FeatureLevel);
-        if !(FeatureLevel::FIRST..=FeatureLevel::SUPPORTED).contains(&initial_level) {
-            return Err(ConfigError::InitialLevel);
-        }
         Ok(Config {
             member,
             cluster: required("cluster-name", self.cluster_name)?,
@@ -178,7 +167,6 @@ impl Settings {
                 _ => return Err(ConfigError::Security),
             },
             bootstrap: self.bootstrap.unwrap_or(false),
-            initial_level,
             log_format: self.log_format.as_deref().map(str::parse).transpose()?.unwrap_or_default(),
             log_filter: self.log_filter.unwrap_or_else(|| "info".to_owned()),
         })
@@ -242,12 +230,6 @@ mod tests {
         };
         assert!(error(|s| s.data_dir = None).contains("BASALT_DATA_DIR"));
         assert!(error(|s| s.member_id = Some(0)).contains("greater than 0"));
-        for change in [
-            |s: &mut Settings| s.initial_feature_level = Some(0),
-            |s: &mut Settings| s.initial_feature_level = Some(99),
-        ] {
-            assert!(error(change).contains("--initial-feature-level must be from 1"));
-        }
         assert!(error(|s| s.peers = Some("2=b".into())).contains("2=b"));
         assert!(error(|s| s.peers = Some("0=b:1".into())).contains("0=b:1"));
         assert!(error(|s| s.insecure_plaintext = None).contains("--tls-ca"));

@@ -11,8 +11,6 @@ use std::time::Duration;
 use basalt_proto::node::{NodeAnswer, NodeCall};
 use tokio::sync::{mpsc, oneshot};
 
-/// The first protocol version with node calls.
-const KNOWS_CALLS: u32 = basalt_model::FeatureLevel::BACKUPS.node_protocol();
 /// Most unanswered calls of one node. Further ones fail at once.
 const PENDING_MAX: usize = 256;
 /// Largest call or answer. A larger one fails the call.
@@ -25,8 +23,6 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) enum RelayError {
     #[error("its daemon is not connected to the control plane")]
     Absent,
-    #[error("its daemon is too old for this: upgrade it")]
-    TooOld,
     #[error("its daemon has {PENDING_MAX} unanswered calls: try again later")]
     Busy,
     #[error("its daemon did not answer within {} s", TIMEOUT.as_secs())]
@@ -35,8 +31,8 @@ pub(crate) enum RelayError {
     TooLarge,
 }
 
-/// Protocol version and route of each welcomed session, by node.
-type Routes = BTreeMap<String, (u32, Weak<Route>)>;
+/// Route of each welcomed session, by node.
+type Routes = BTreeMap<String, Weak<Route>>;
 
 /// The relay. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -54,10 +50,10 @@ pub(crate) struct Route {
 
 impl Relay {
     /// Lists a session that the member has welcomed.
-    pub(crate) fn open(&self, node: &str, version: u32, route: &Arc<Route>) {
+    pub(crate) fn open(&self, node: &str, route: &Arc<Route>) {
         let mut routes = lock(&self.routes);
-        routes.retain(|_, (_, route)| route.strong_count() > 0);
-        routes.insert(node.to_owned(), (version, Arc::downgrade(route)));
+        routes.retain(|_, route| route.strong_count() > 0);
+        routes.insert(node.to_owned(), Arc::downgrade(route));
     }
 
     /// Sends a call to a daemon, and waits for its answer.
@@ -73,11 +69,7 @@ impl Relay {
         if call.len() > BYTES_MAX {
             return Err(RelayError::TooLarge);
         }
-        let (version, route) = lock(&self.routes).get(node).cloned().ok_or(RelayError::Absent)?;
-        let route = route.upgrade().ok_or(RelayError::Absent)?;
-        if version < KNOWS_CALLS {
-            return Err(RelayError::TooOld);
-        }
+        let route = lock(&self.routes).get(node).and_then(Weak::upgrade).ok_or(RelayError::Absent)?;
         let mut pending = lock(&route.pending);
         pending.retain(|_, caller| !caller.is_closed());
         let id = route.next_id.fetch_add(1, Ordering::Relaxed);
@@ -117,7 +109,7 @@ mod tests {
     #[test]
     fn answers_find_their_callers_and_the_end_of_a_session_fails_the_rest() {
         let (relay, (route, mut calls)) = (Relay::default(), Route::new());
-        relay.open("a", KNOWS_CALLS, &route);
+        relay.open("a", &route);
         let mut callers = [b"1", b"2"].map(|call| relay.send("a", call).unwrap());
         let [_, NodeCall { id, call }] = [(); 2].map(|()| calls.try_recv().unwrap());
         route.answer(NodeAnswer { id: 99, answer: Vec::new() });
@@ -129,11 +121,9 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_bounded_and_never_reach_an_old_daemon() {
+    fn calls_are_bounded() {
         let (relay, (route, mut calls)) = (Relay::default(), Route::new());
-        relay.open("a", KNOWS_CALLS - 1, &route);
-        assert_eq!(relay.send("a", b"").unwrap_err(), RelayError::TooOld);
-        relay.open("a", KNOWS_CALLS, &route);
+        relay.open("a", &route);
         assert_eq!(relay.send("a", &vec![0; BYTES_MAX + 1]).unwrap_err(), RelayError::TooLarge);
         assert!(calls.is_empty());
         let mut callers: Vec<_> = (0..PENDING_MAX).map(|_| relay.send("a", b"").unwrap()).collect();

@@ -450,7 +450,7 @@ pub(crate) fn core_config(config: &Config) -> basalt_core::Config {
     basalt_core::Config {
         member: member(config.member, &config.advertise),
         start,
-        initial_level: config.initial_level,
+        initial_level: FeatureLevel::SUPPORTED,
         peers: config.peers.keys().copied().collect(),
         timing: Timing::default(),
         limits: Limits::default(),

@@ -232,7 +232,7 @@ impl Writer {
         let (term, body) = match message {
             ToNode::Welcome(welcome) => {
                 self.term = welcome.term;
-                self.driver.relay.open(&self.node, welcome.version, &self.route);
+                self.driver.relay.open(&self.node, &self.route);
                 let millis =
                     |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
                 let body = control_message::Body::Welcome(proto::Welcome {

@@ -65,7 +65,7 @@ impl Problems<'_> {
         let client = &self.operator.control;
         let asked = async {
             let status = client.cluster_status().await?;
-            let operations = read_operations(client, status.level, |_| String::new()).await?;
+            let operations = read_operations(client, |_| String::new()).await?;
             Ok::<_, ClientError>((status.cluster, read_members(client).await?, operations))
         };
         let asked = asked.await.map_err(|error| error.to_string());

@@ -41,8 +41,7 @@ const PREFIXES: [&str; 5] = ["mirror-", "member-", "link-", "failover-", "key-"]
 /// One of so many seeds has encrypted volumes.
 const ENCRYPTED_EVERY: u64 = 4;
 
-/// One of so many seeds begins at the last level with clear-text links, and is upgraded. Its pools allocate
-/// whole extents until then.
+/// One of so many seeds begins at the level of release 0.3.0, rotates the keys of its links, and is upgraded.
 const UPGRADE_EVERY: u64 = 4;
 
 /// Returns true if the mark or planted bug of this name belongs to this scenario.
@@ -69,7 +68,7 @@ pub fn seeds_aimed_at(bug: &str) -> Option<(u64, u64)> {
 pub fn run(seed: Seed) -> Result<Tally, Violation> {
     let theme = &SCRIPTS[usize::try_from(seed.0 % SCRIPTS.len() as u64).unwrap_or(0)];
     let is_upgraded = seed.0 % UPGRADE_EVERY == UPGRADE_EVERY - 1;
-    let level = if is_upgraded { FeatureLevel::MAINTENANCE } else { FeatureLevel::SUPPORTED };
+    let level = if is_upgraded { FeatureLevel::RELEASE_0_3 } else { FeatureLevel::SUPPORTED };
     let mut world = World::new(SeededRandom::new(seed.0 ^ 0x4e91_1ca5), level);
     world.key_service = (seed.0 % ENCRYPTED_EVERY == 1).then(encryption::KeyService::new);
     // Checksums could repair what a planted bug has broken, so the seeds that hunt those have none.

@@ -128,7 +128,10 @@ pub enum SessionRefusal {
         node: NodeName,
     },
     /// No common protocol version.
-    #[error("no common protocol version: this member speaks {min} to {max}")]
+    #[error(
+        "no common protocol version: this member speaks {min} to {max}; run the daemon with the release of the \
+         control plane"
+    )]
     Version {
         /// The lowest.
         min: u32,

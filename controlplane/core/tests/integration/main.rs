@@ -4,6 +4,7 @@
 mod belonging;
 mod cluster;
 mod cordons;
+mod floor;
 mod replay;
 mod reservations;
 mod sockets;

@@ -2,9 +2,9 @@
 
 use super::expendable::Displaced;
 use super::volumes::SIZE_MAX;
-use crate::command::FeatureLevel;
 use crate::ids::Bytes;
 use crate::node::PoolObserved;
+use crate::old_levels::OldRule;
 use crate::placement::{Demand, Placement};
 use crate::refusal::{Field, Refusal, Rule};
 use crate::replication::Replication;
@@ -46,7 +46,7 @@ impl State {
         has: Claim,
     ) -> Result<Claim, Refusal> {
         let Placement { node, pool } = placement.clone();
-        if self.level >= FeatureLevel::SPACE && demand.size > observed.volume_size_max() {
+        if !OldRule::UncheckedSizes.holds_at(self.level) && demand.size > observed.volume_size_max() {
             return Err(Refusal::OutOfRange { field: Field::Size, rule: Rule::Addressable });
         }
         if demand.thin && room.near_full {
@@ -86,10 +86,10 @@ impl State {
         claim.map_or_else(|| room(main), Ok)
     }
 
-    /// Last report about a read-only pool, and its room, from the level at which admission counts it.
+    /// Last report about a read-only pool, and its room.
     pub(super) fn read_only_room(&self, placement: &Placement) -> Option<(&PoolObserved, Room)> {
         let observed = self.nodes.get(&placement.node)?.pool(&placement.pool)?;
-        let counts = self.level >= FeatureLevel::SPACE_USE && observed.health == PoolHealth::ReadOnly;
+        let counts = !OldRule::RoughRoom.holds_at(self.level) && observed.health == PoolHealth::ReadOnly;
         counts.then_some(observed).zip(self.room(placement))
     }
 

@@ -3,6 +3,7 @@
 use super::Context;
 use crate::command::{FeatureLevel, Receipt};
 use crate::ids::{ObjectUid, RunningTime, VolumeId, VolumeName};
+use crate::old_levels::OldRule;
 use crate::refusal::{Field, Refusal, Rule};
 use crate::state::State;
 use crate::trash::Retention;
@@ -20,7 +21,7 @@ impl State {
     pub(super) fn retention_of(&self, name: &VolumeName, id: VolumeId) -> RunningTime {
         let volume = self.volume_named(name).filter(|volume| volume.is_or_was(id));
         let text = volume
-            .filter(|_| self.level >= FeatureLevel::OWN_SETTINGS)
+            .filter(|_| !OldRule::ClusterRetentionOnly.holds_at(self.level))
             .and_then(|it| it.claim_record.as_ref());
         // Only a record that was stored below level 21 can be unreadable. It has always meant no retention of
         // the volume's own.

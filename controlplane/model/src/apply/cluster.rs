@@ -3,6 +3,7 @@
 use super::Context;
 use crate::command::{FeatureLevel, Receipt};
 use crate::ids::{ClusterId, Incarnation, MemberId};
+use crate::old_levels;
 use crate::refusal::{Field, Limited, Refusal, Rule};
 use crate::state::{Change, Member, State};
 
@@ -90,21 +91,10 @@ impl State {
         if let Some(old) = self.members.values().find(|member| member.supports < level) {
             return Err(Refusal::MemberTooOld { member: old.id, supported: old.supports, needed: level });
         }
-        let reaches = |needed| self.level < needed && level >= needed;
-        if reaches(FeatureLevel::RESERVATIONS)
-            || reaches(FeatureLevel::ATTACHMENTS)
-            || reaches(FeatureLevel::RECORDS)
-            || reaches(FeatureLevel::MAINTENANCE)
-            || reaches(FeatureLevel::CHUNKS)
-            || reaches(FeatureLevel::CHECKSUM_LOG)
-        {
+        let logs_checksums = self.level < FeatureLevel::CHECKSUM_LOG && level >= FeatureLevel::CHECKSUM_LOG;
+        if logs_checksums || old_levels::raise_tells_nodes(self.level, level) {
             // The desired state of every node depends on these levels, and its reports are read again.
             self.nodes.keys().for_each(|node| context.desired(node));
-        }
-        if reaches(FeatureLevel::SPACE) {
-            // The desired state of clones lists their origins from now on.
-            let clones = self.volumes.values().filter(|volume| volume.origin().is_some());
-            clones.for_each(|clone| self.mark_desired_changed(context, clone.id));
         }
         self.level = level;
         context.changed(Change::Cluster);

@@ -8,10 +8,11 @@
 //! until the operator has written the reason into the Backup.
 
 use super::Context;
-use crate::command::{FeatureLevel, Receipt};
+use crate::command::Receipt;
 use crate::health::says_expended;
 use crate::ids::{Bytes, NodeName, VolumeId};
 use crate::node::PoolObserved;
+use crate::old_levels::OldRule;
 use crate::placement::Placement;
 use crate::refusal::Refusal;
 use crate::snapshot::Snapshot;
@@ -73,7 +74,7 @@ impl State {
     /// Returns true for a snapshot that was taken for a backup. Before that is known here, a node that had
     /// deleted it would take it again, with other content.
     fn is_of_backup(&self, snapshot: &Snapshot) -> bool {
-        self.level >= FeatureLevel::EXPENDABLE
+        !OldRule::BackupSnapshotsStay.holds_at(self.level)
             && snapshot.is_internal()
             && snapshot.import.is_none()
             && snapshot.is_usable()

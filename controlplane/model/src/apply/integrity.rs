@@ -1,7 +1,7 @@
 //! Requests for scrubs, the settings that snapshots share with their volume, and summaries of integrity.
 
 use super::Context;
-use crate::command::{FeatureLevel, Receipt};
+use crate::command::Receipt;
 use crate::ids::{VolumeId, VolumeName};
 use crate::placement::Placement;
 use crate::refusal::Refusal;
@@ -68,10 +68,8 @@ impl State {
         Ok(())
     }
 
-    /// Reduces the integrity in a report to what is worth a commit: nothing below the feature level, and
-    /// progress only in coarse steps.
+    /// Reduces the integrity in a report to what is worth a commit: progress only in coarse steps.
     pub(super) fn coarse(&self, mut seen: VolumeObserved, known: Option<&VolumeObserved>) -> VolumeObserved {
-        seen.integrity.take_if(|_| self.level < FeatureLevel::CHECKSUMS);
         if let Some(known) = known.and_then(|known| known.integrity.as_ref()).filter(|known| known.bad > 0) {
             // Damage stays known while a restarted daemon counts it again.
             let new = seen.integrity.get_or_insert_with(|| known.clone());

@@ -1,7 +1,7 @@
 //! Commands about the keys of encrypted volumes.
 
 use super::Context;
-use crate::command::{CreateVolume, FeatureLevel, Receipt};
+use crate::command::{CreateVolume, Receipt};
 use crate::key::{Key, KeyChange, KeyRefusal, KeyStage};
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -40,7 +40,6 @@ impl State {
         id: KeyId,
         change: &KeyChange,
     ) -> Result<Receipt, Refusal> {
-        self.needs(FeatureLevel::SECURITY)?;
         let mut key = self.keys.get(&id).ok_or(KeyRefusal::Missing(id))?.clone();
         key.stage = match (change, key.stage) {
             (KeyChange::Rotate, KeyStage::Ready | KeyStage::Rotating | KeyStage::Retiring) => {

@@ -2,9 +2,10 @@
 //! unresponsive replica may have.
 
 use super::Context;
-use crate::command::{FeatureLevel, Receipt};
+use crate::command::Receipt;
 use crate::ids::{Bytes, NodeName, SnapshotName, VolumeId, VolumeName};
 use crate::node::Problem;
+use crate::old_levels::OldRule;
 use crate::placement::Placement;
 use crate::refusal::Refusal;
 use crate::replication::{Replica, ReplicaRefusal, Replication, Stage};
@@ -43,7 +44,7 @@ impl State {
             return Ok(Receipt::Volume { id });
         }
         check_choice(volume, replication, chosen).map_err(refusal)?;
-        if self.level >= FeatureLevel::RECORDS {
+        if !OldRule::NoMemberRecords.holds_at(self.level) {
             check_newest(volume, replication, chosen).map_err(refusal)?;
         }
         let losers =

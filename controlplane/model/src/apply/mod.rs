@@ -28,8 +28,9 @@ mod trash;
 mod verification;
 mod volumes;
 
-use crate::command::{Body, Command, FeatureLevel, Receipt};
+use crate::command::{Body, Command, Receipt};
 use crate::ids::{NodeName, Revision};
+use crate::old_levels::{self, OldRule};
 use crate::refusal::Refusal;
 use crate::state::{Change, Outcome, RequestRecord, State};
 
@@ -93,7 +94,7 @@ impl State {
         self.revision = revision;
         while let Some(entry) = self.index.expiry.first_entry() {
             let age = (revision.0 - entry.key().0) % Self::RECOVERY_JUMP;
-            let few = self.level >= FeatureLevel::REPLICATION
+            let few = !OldRule::RequestsExpireByAge.holds_at(self.level)
                 && (self.requests.len() as u64) < Self::REQUEST_WINDOW;
             if age < Self::REQUEST_WINDOW || few {
                 break;
@@ -105,7 +106,8 @@ impl State {
 
     fn dispatch(&mut self, context: &mut Context<'_>) -> Result<Receipt, Refusal> {
         let command = context.command;
-        self.needs(command.level)?;
+        self.level.allows(command.level)?;
+        old_levels::check_command(self.level, &command.body)?;
         if self.cluster.is_none() && !matches!(command.body, Body::Bootstrap { .. } | Body::PutMember(_)) {
             return Err(Refusal::NotBootstrapped);
         }
@@ -161,14 +163,6 @@ impl State {
             Body::CountTime { elapsed, since } => self.count_time(context, *elapsed, *since),
             Body::PurgeTrash { id } => self.purge_trash(context, *id),
             Body::SetRetention { retention } => self.set_retention(context, *retention),
-        }
-    }
-
-    /// Refuses a command that a member may not understand.
-    fn needs(&self, needed: FeatureLevel) -> Result<(), Refusal> {
-        match self.level >= needed {
-            true => Ok(()),
-            false => Err(Refusal::FeatureLevel { needed, level: self.level }),
         }
     }
 

@@ -4,8 +4,8 @@
 
 use super::Context;
 use crate::attachment::Attachments;
-use crate::command::FeatureLevel;
 use crate::ids::{Bytes, NodeName, VolumeId, VolumeName};
+use crate::old_levels::OldRule;
 use crate::provenance::{Facts, Role};
 use crate::revert::Reverts;
 use crate::snapshot::Snapshot;
@@ -38,8 +38,7 @@ impl State {
                 (.., entry) => entry.is_some_and(|entry| is_behind(entry.generation())),
             }
         };
-        let seen = seen.iter().filter(|_| self.level >= FeatureLevel::NEWER_DISKS);
-        seen.filter(is_newer).map(|(id, copy)| (*id, copy.clone())).collect()
+        seen.iter().filter(is_newer).map(|(id, copy)| (*id, copy.clone())).collect()
     }
 
     /// Brings the state up to one of those copies.
@@ -77,9 +76,9 @@ impl State {
         self.mark_desired_changed(context, id);
     }
 
-    /// Sends a changed provenance to the nodes, if they store one.
+    /// Sends a changed provenance to the nodes.
     pub(super) fn note_provenance(&self, context: &mut Context<'_>, id: VolumeId) {
-        if self.level >= FeatureLevel::NEWER_DISKS {
+        if !OldRule::NoNewerDisks.holds_at(self.level) {
             self.mark_desired_changed(context, id);
         }
     }

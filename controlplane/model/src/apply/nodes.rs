@@ -3,16 +3,16 @@
 use super::Context;
 use crate::command::{FeatureLevel, Receipt, ReportNode};
 use crate::desired::addresses;
-use crate::ids::{Bytes, InstanceId, NodeName, ObjectUid, VolumeId};
+use crate::ids::{InstanceId, NodeName, ObjectUid, VolumeId};
 use crate::index::edit;
 use crate::node::{Liveness, Node, NodeSpec};
+use crate::old_levels::{self, OldRule};
 use crate::refusal::{Field, Limited, Refusal, Rule};
 use crate::replication::Drain;
 use crate::space::OverProvisioning;
 use crate::state::{Change, State};
 use crate::volume::{Lifecycle, VolumeHealth, VolumeObserved};
 use basalt_desired::{Cores, Transport};
-use basalt_ids::PoolLayout;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of pools of a node.
@@ -36,15 +36,6 @@ impl State {
     ) -> Result<Receipt, Refusal> {
         check_spec(spec)?;
         spec.check_caches()?;
-        if spec.pools.values().any(|pool| !pool.over_provisioning.is_default()) {
-            self.needs(FeatureLevel::THIN)?;
-        }
-        if spec.pools.values().any(|pool| pool.layout != PoolLayout::default()) {
-            self.needs(FeatureLevel::STRIPED)?;
-        }
-        if spec.pools.values().any(|pool| !pool.allocation_unit.is_default()) {
-            self.needs(FeatureLevel::ALLOCATION_UNIT)?;
-        }
         let Some(node) = self.nodes.get(name) else {
             return self.create_node(context, name, uid, spec);
         };
@@ -71,7 +62,7 @@ impl State {
             edit(&mut self.dropped, name, |dropped| {
                 dropped.retain(|_, copy| spec.pools.contains_key(&copy.tombstone.pool))
             });
-            if self.level >= FeatureLevel::MAINTENANCE {
+            if !OldRule::NoReplacements.holds_at(self.level) {
                 node.note_disk_changes(spec);
             }
             node.spec = spec.clone();
@@ -144,7 +135,6 @@ impl State {
         context: &mut Context<'_>,
         name: &NodeName,
     ) -> Result<Receipt, Refusal> {
-        self.needs(FeatureLevel::ABANDON)?;
         let node = self.node(name)?;
         if node.liveness.is_live() {
             return Err(Refusal::NodeConnected { node: name.clone() });
@@ -285,40 +275,18 @@ impl State {
 
     /// Returns the part of a report that would change the state; `None` if there is none.
     pub fn news(&self, report: &ReportNode) -> Option<ReportNode> {
+        let stored = old_levels::storable(self.level, report);
+        let report: &ReportNode = &stored;
         let node = self.nodes.get(&report.node)?;
         let observed = report.observed.as_ref().map(|observed| {
             let mut observed = observed.clone();
             observed.boot = Some(report.boot);
             observed.pools.retain(|pool, _| node.spec.pools.contains_key(pool));
-            if self.level < FeatureLevel::TRASH {
-                observed.pools.values_mut().for_each(|pool| pool.reclaimable = Bytes(0));
-            }
-            if self.level < FeatureLevel::CACHE {
-                observed.pools.values_mut().for_each(|pool| pool.cache = None);
-            }
             if self.level < FeatureLevel::POOL_OWNERS {
                 observed.pools.values_mut().for_each(|pool| pool.foreign_id = None);
             }
-            if self.level < FeatureLevel::ATTACHMENTS {
-                observed.blank_disks.clear();
-            }
-            if self.level < FeatureLevel::MAINTENANCE {
-                observed.vacant_disks.clear();
-            }
-            if self.level < FeatureLevel::TRANSPORTS {
-                observed.rdma_endpoints.clear();
-                observed.pools.values_mut().for_each(|pool| pool.block_size = None);
-                observed
-                    .pools
-                    .values_mut()
-                    .flat_map(|pool| pool.disks.values_mut())
-                    .for_each(|disk| disk.nvme = None);
-            }
-            observed
-                .unlisted
-                .retain(|id, _| self.level >= FeatureLevel::RECORDS && self.volumes.contains_key(id));
+            observed.unlisted.retain(|id, _| self.volumes.contains_key(id));
             observed.unlisted_keys.retain(|key| self.keys.contains_key(&key.id));
-            observed.incarnation.take_if(|_| self.level < FeatureLevel::SECURITY);
             observed.sockets.retain(|id, _| {
                 self.volumes.get(id).is_some_and(|volume| volume.sockets.contains_key(&node.name))
             });
@@ -357,38 +325,15 @@ impl State {
             };
             let differs = |seen: &VolumeObserved| known != Some(seen);
             return (is_ours && differs(seen))
-                .then(|| self.coarse(self.storable_replica_report(seen), known).after(known))?
+                .then(|| self.coarse(seen.clone(), known).after(known))?
                 .filter(differs);
         }
         let volume = self.volumes.get(&id).map(|volume| (&volume.placement, &volume.observed));
         let snapshot = || self.snapshots.get(&id).map(|seen| (&seen.placement, &seen.observed));
         let (placement, known) = volume.or_else(snapshot)?;
-        let seen = self.coarse(self.storable_report(seen), known.as_ref()).after(known.as_ref())?;
+        let seen = VolumeObserved { replica: None, ..seen.clone() };
+        let seen = self.coarse(seen, known.as_ref()).after(known.as_ref())?;
         (placement.node == *node && known.as_ref() != Some(&seen)).then_some(seen)
-    }
-
-    /// Strips the fields from a replica's report that members below the feature level would not store.
-    fn storable_replica_report(&self, seen: &VolumeObserved) -> VolumeObserved {
-        let mut seen = seen.clone();
-        if let Some(replica) = seen.replica.as_mut().filter(|_| self.level < FeatureLevel::TRANSPORTS) {
-            replica.write_through = false;
-            replica.hosts.append(&mut replica.silent_hosts);
-        }
-        if let Some(replica) = seen.replica.as_mut().filter(|_| self.level < FeatureLevel::RECORDS) {
-            replica.mirror.iter_mut().for_each(|mirror| mirror.awaited.clear());
-            replica.stored.iter_mut().for_each(|stored| (stored.named, stored.access) = Default::default());
-            replica.copied_percent = None;
-        }
-        seen
-    }
-
-    /// Strips the fields from a volume's report that members below the feature level would not store.
-    fn storable_report(&self, seen: &VolumeObserved) -> VolumeObserved {
-        let known = self.level >= FeatureLevel::THIN;
-        let allocated = seen.allocated.filter(|_| known);
-        let shortfall = seen.shortfall.clone().filter(|_| known);
-        let refused_host = seen.refused_host.clone().filter(|_| self.level >= FeatureLevel::REFUSED_HOSTS);
-        VolumeObserved { allocated, shortfall, refused_host, replica: None, ..seen.clone() }
     }
 
     pub(super) fn set_liveness(

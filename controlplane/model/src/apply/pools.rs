@@ -5,6 +5,7 @@ use crate::command::{FeatureLevel, Receipt};
 use crate::ids::{DiskPath, NodeName, PoolId, PoolName, VolumeId};
 use crate::index::edit;
 use crate::node::{DiskObserved, Node, NodeObserved, NodeSpec, PoolObserved, PoolSpec};
+use crate::old_levels::OldRule;
 use crate::placement::Placement;
 use crate::refusal::Refusal;
 use crate::snapshot::Snapshot;
@@ -26,7 +27,7 @@ impl State {
                 let (node, pool) = (node.name.clone(), pool.clone());
                 return Err(Refusal::PoolHoldsVolumes { node, pool, volumes });
             };
-            if self.level >= FeatureLevel::POOLS && !node.is_lost(pool) {
+            if !OldRule::UncheckedDisks.holds_at(self.level) && !node.is_lost(pool) {
                 check_disks(self.level, node, pool, present, asked, volumes)?;
             }
         }
@@ -36,7 +37,7 @@ impl State {
     /// Returns the UUIDs of pools that are reported for the first time. After a recovery these include an
     /// open pool with another UUID than the known one: a node opens that only if it has replaced that one.
     pub(super) fn new_pool_ids(&self, node: &Node, observed: &NodeObserved) -> Vec<(PoolName, PoolId)> {
-        let adopts = self.level >= FeatureLevel::NEWER_DISKS
+        let adopts = !OldRule::NoNewerDisks.holds_at(self.level)
             && self.incarnation.0 > 1
             && !planted!("mixed-newer-pool-refused");
         let new_id = |(pool, seen): (&PoolName, &PoolObserved)| {
@@ -66,7 +67,7 @@ impl State {
         }
         if !node.abandoned_pools.contains(pool) {
             let may_replace =
-                self.level >= FeatureLevel::MAINTENANCE && !node.replacements.contains_key(pool);
+                !OldRule::NoReplacements.holds_at(self.level) && !node.replacements.contains_key(pool);
             self.touch_node(context, name, |node| {
                 node.abandoned_pools.insert(pool.clone());
                 if may_replace {
@@ -157,7 +158,9 @@ impl State {
     pub(super) fn check_disks_match(&self, placement: &Placement) -> Result<(), Refusal> {
         let observed = self.nodes.get(&placement.node).and_then(|node| node.pool(&placement.pool));
         let problem = observed.and_then(PoolObserved::other_disks);
-        let Some(problem) = problem.filter(|_| self.level >= FeatureLevel::POOLS) else { return Ok(()) };
+        let Some(problem) = problem.filter(|_| !OldRule::UncheckedDisks.holds_at(self.level)) else {
+            return Ok(());
+        };
         let (Placement { node, pool }, problem) = (placement.clone(), problem.message.clone());
         Err(Refusal::PoolHasOtherDisks { node, pool, problem })
     }
@@ -191,7 +194,7 @@ fn check_disks(
     }
     let named_anew = asked.disks.iter().filter(|disk| !present.disks.contains(disk)).count();
     let stranger = |disk: &DiskObserved| {
-        disk.is_not_the_pools() || (level >= FeatureLevel::COPIES && disk.may_be_a_copy())
+        disk.is_not_the_pools() || (!OldRule::CopiedDisksStay.holds_at(level) && disk.may_be_a_copy())
     };
     let missed = gone.iter().filter(|disk| !seen(disk).is_some_and(stranger));
     if let Some(disk) = missed.skip(named_anew).last() {

@@ -5,9 +5,10 @@ use super::expendable::Displaced;
 use crate::command::{CreateMirror, CreateVolume, Receipt};
 use crate::ids::{NodeName, VolumeId, VolumeName};
 use crate::node::Problem;
+use crate::old_levels;
 use crate::placement::{Demand, Placement};
 use crate::refusal::{Field, Refusal, Rule};
-use crate::replication::{Drain, Links, RepairPolicy, Replica, ReplicaRefusal, Replication, Stage};
+use crate::replication::{Drain, RepairPolicy, Replica, ReplicaRefusal, Replication, Stage};
 use crate::space::Claim;
 use crate::state::{Change, Dropped, State};
 use crate::volume::{Tombstone, Volume, VolumeHealth, VolumeObserved};
@@ -26,7 +27,7 @@ impl State {
     ) -> Result<Replication, Refusal> {
         let source = create.restored_from.and_then(|id| self.replication(id));
         let block_size = source.and_then(|source| source.block_size).or(mirror.block_size);
-        let links = Links::fresh(mirror.key, self.level);
+        let links = old_levels::links(self.level, mirror.key);
         let mut replication = Replication::new(links, Stage::Forming, create.size, block_size);
         replication.add(create.placement.clone(), ReplicaRole::InSync);
         for placement in &mirror.standbys {

@@ -1,8 +1,9 @@
 //! Commands about reservations of hosts.
 
 use super::Context;
-use crate::command::{FeatureLevel, Receipt};
+use crate::command::Receipt;
 use crate::ids::VolumeId;
+use crate::old_levels::OldRule;
 use crate::refusal::Refusal;
 use crate::reservation::KeepReservation;
 use crate::state::State;
@@ -26,7 +27,7 @@ impl State {
     /// Clears the reservation of a released volume: no host could connect to it, and its former hosts must
     /// not lock out its next users.
     pub(super) fn reset_reservation(&mut self, volume: VolumeId, generation: u64) {
-        if self.level >= FeatureLevel::RESERVATIONS {
+        if !OldRule::NoReservations.holds_at(self.level) {
             let new = Reservation { life: generation, ..Reservation::default() };
             self.reservations.insert(volume, new);
         }

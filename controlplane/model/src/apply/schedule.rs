@@ -5,6 +5,7 @@ use super::Context;
 use crate::command::Receipt;
 use crate::ids::VolumeId;
 use crate::node::Problem;
+use crate::old_levels;
 use crate::placement::{Placement, tears};
 use crate::replication::{Links, Replica, Replication, Stage};
 use crate::scheduler::{Decision, Step};
@@ -64,7 +65,7 @@ impl State {
             Step::AddOrigin { placement, key } => {
                 let has_replica = self.replication(id).is_some_and(|known| known.at(placement).is_some());
                 if let Some(origin) = self.origin_of(id).map(|origin| origin.id).filter(|_| has_replica) {
-                    self.replicate_snapshot(context, origin, Links::fresh(*key, self.level));
+                    self.replicate_snapshot(context, origin, old_levels::links(self.level, *key));
                     self.add_replica(context, origin, placement);
                 }
             }

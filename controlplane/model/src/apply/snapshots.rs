@@ -2,9 +2,10 @@
 
 use super::Context;
 use super::expendable::Displaced;
-use crate::command::{CreateSnapshot, FeatureLevel, Receipt};
+use crate::command::{CreateSnapshot, Receipt};
 use crate::health;
 use crate::ids::{NodeName, ObjectUid, SnapshotName, VolumeId};
+use crate::old_levels::OldRule;
 use crate::placement::{Demand, Placement};
 use crate::refusal::{Limited, Refusal};
 use crate::replication::{Replication, Stage};
@@ -119,7 +120,7 @@ impl State {
             return Err(Refusal::OfAnotherVolume { id: create.id, volume: snapshot.volume.clone() });
         }
         self.clear_expendable(context, create.id);
-        let told = self.level >= FeatureLevel::NAMES;
+        let told = !OldRule::SilentSnapshotAdoptions.holds_at(self.level);
         self.touch_snapshot(context, create.id, |snapshot| {
             snapshot.name = create.name.clone();
             snapshot.uid = create.uid.clone();
@@ -146,7 +147,7 @@ impl State {
         }
         self.check_not_a_base(snapshot)?;
         // Imports and the snapshots of backups would fill the trash with data that a store has.
-        let is_internal = self.level >= FeatureLevel::BACKUPS && snapshot.is_internal();
+        let is_internal = !OldRule::BackupSnapshotsInTrash.holds_at(self.level) && snapshot.is_internal();
         let retention = self.retention(Some(self.retention_of(&snapshot.volume, snapshot.source)))?;
         let retention = retention.filter(|_| snapshot.import.is_none() && !is_internal);
         let worth_keeping = snapshot.taken_at.is_some() && !snapshot.is_purged();
@@ -312,7 +313,6 @@ impl State {
 
     /// The snapshot that a volume is restored from.
     pub(super) fn snapshot_to_restore(&self, id: VolumeId, asked: Demand) -> Result<&Snapshot, Refusal> {
-        self.needs(FeatureLevel::THIN)?;
         let snapshot = self.snapshots.get(&id).ok_or(Refusal::NothingToRestore { id })?;
         if !snapshot.is_usable() {
             return Err(Refusal::SnapshotNotReady { snapshot: snapshot.name.clone() });

@@ -3,9 +3,10 @@
 use super::Context;
 use super::expendable::Displaced;
 use crate::attachment::Attachments;
-use crate::command::{CreateSnapshot, CreateVolume, FeatureLevel, Receipt};
+use crate::command::{CreateSnapshot, CreateVolume, Receipt};
 use crate::ids::{Bytes, NodeName, Revision, RunningTime, VolumeId};
 use crate::node::PoolObserved;
+use crate::old_levels::OldRule;
 use crate::placement::{Demand, Placement};
 use crate::refusal::{Limited, Refusal};
 use crate::replication::{Replica, Replication};
@@ -20,7 +21,7 @@ use std::collections::BTreeMap;
 impl State {
     /// Retention time of newly deleted data; `None` if it is deleted at once.
     pub(super) fn retention(&self, asked: Option<RunningTime>) -> Result<Option<RunningTime>, Refusal> {
-        if self.level < FeatureLevel::TRASH {
+        if OldRule::NoTrash.holds_at(self.level) {
             return Ok(None);
         }
         let retention = asked.unwrap_or(self.trash.retention());
@@ -388,7 +389,7 @@ impl State {
         let after = PoolObserved { used: Bytes(observed.used.0.saturating_add(back.0)), ..observed.clone() };
         // The data that a snapshot shares with its volume is held by that volume already.
         let is_snapshot =
-            self.level >= FeatureLevel::SPACE_USE && matches!(entry.data, TrashedData::Snapshot(_));
+            !OldRule::RoughRoom.holds_at(self.level) && matches!(entry.data, TrashedData::Snapshot(_));
         let (mut claims, held) = (room.claim, if is_snapshot { back } else { entry.allocated() });
         claims.add(Claim { held: claim.guaranteed.min(held), ..claim });
         let missing = Room::new(&after, room.over(), claims).missing();

@@ -4,11 +4,11 @@
 //! person chooses a replica.
 
 use super::Context;
-use crate::command::FeatureLevel;
 use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
 use crate::index::edit;
+use crate::old_levels::{self, OldRule};
 use crate::placement::Placement;
-use crate::replication::{LinkKey, Links, Replica, ReplicaInternal, Replication, Stage};
+use crate::replication::{LinkKey, Replica, ReplicaInternal, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::state::{Dropped, State};
 use crate::volume::{Lifecycle, Volume};
@@ -29,14 +29,16 @@ impl State {
             // An only copy has no set, but its node may have seen later generations too.
             let is_going = self.volumes.get(&id).is_some_and(Volume::is_going)
                 || self.snapshots.get(&id).is_some_and(Snapshot::is_going);
-            if self.level >= FeatureLevel::NEWER_DISKS && !is_going && !planted!("mixed-generation-stays-old")
+            if !OldRule::NoNewerDisks.holds_at(self.level)
+                && !is_going
+                && !planted!("mixed-generation-stays-old")
             {
                 self.raise_generation(context, id, GENERATION_JUMP);
             }
             return;
         }
         let stage = if self.volumes.contains_key(&id) { Stage::Verifying } else { Stage::Running };
-        let is_noted = stage == Stage::Verifying && self.level >= FeatureLevel::RECORDS;
+        let is_noted = stage == Stage::Verifying && !OldRule::NoMemberRecords.holds_at(self.level);
         self.touch_replicas(context, id, |replication| {
             if is_noted && replication.internal.stage != Stage::Verifying {
                 replication.internal.last_known_id = Some(replication.internal.last_id);
@@ -123,7 +125,7 @@ impl State {
         key: LinkKey,
         block_size: u32,
     ) {
-        let links = Links::fresh(key, self.level);
+        let links = old_levels::links(self.level, key);
         self.touch_volume(context, id, |volume| {
             let mut replication = Replication::new(links, Stage::Verifying, volume.size, Some(block_size));
             // It is unknown whether its hosts flush.
@@ -137,12 +139,20 @@ impl State {
     /// Takes the newest set that the replicas have stored.
     pub(super) fn verify(&mut self, context: &mut Context<'_>, id: VolumeId) {
         let (Some(volume), Some(replication)) = (self.volumes.get(&id), self.replication(id)) else { return };
-        let Some((version, members)) = volume.verified_set(self.level) else { return };
+        let verified = match OldRule::NoNewerDisks.holds_at(self.level) {
+            true => replication.newest_set(volume.epoch).ok(),
+            false => volume.verified_set(),
+        };
+        let Some((version, members)) = verified else { return };
         let until = |replica: &Replica| {
             replication.last_membership(replica, volume.epoch).filter(|_| !members.contains(&replica.id))
         };
-        let until: Vec<_> =
-            replication.replicas.iter().map(until).filter(|_| self.level >= FeatureLevel::RECORDS).collect();
+        let until: Vec<_> = replication
+            .replicas
+            .iter()
+            .map(until)
+            .filter(|_| !OldRule::NoMemberRecords.holds_at(self.level))
+            .collect();
         mark!("failover-set-verified");
         self.end_verification(context, id, |replication| {
             replication.commit(&members);

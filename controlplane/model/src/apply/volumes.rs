@@ -7,10 +7,11 @@ use crate::attachment::Attachments;
 use crate::command::{CreateVolume, FeatureLevel, Receipt, VolumeChange};
 use crate::health;
 use crate::ids::{Bytes, NodeName, ObjectUid, RunningTime, VolumeId, VolumeName};
+use crate::old_levels::{self, OldRule};
 use crate::placement::{Demand, Placement, Selector};
 use crate::refusal::{Field, Limited, Refusal, Rule};
 use crate::replication::{ReplicaRefusal, Replication, Stage};
-use crate::spec::feature_levels;
+use crate::spec::feature_level;
 use crate::state::{Change, State};
 use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeSpec, VolumeState};
 use basalt_desired::LimitsError;
@@ -77,7 +78,7 @@ impl State {
             observed: None,
             provisioned: false,
             attachments: Attachments::default(),
-            blank: self.level >= FeatureLevel::ATTACHMENTS
+            blank: !OldRule::NoBlankVolumes.holds_at(self.level)
                 && create.restored_from.is_none()
                 && create.spec.allowed_hosts.0.is_empty(),
             claim_record: None,
@@ -101,8 +102,8 @@ impl State {
     }
 
     pub(super) fn check_volume_limit(&self) -> Result<(), Refusal> {
-        let raised = self.level >= FeatureLevel::REPLICATION;
-        let limit = if raised { Self::MAX_VOLUMES } else { Self::MAX_VOLUMES_BEFORE_REPLICATION };
+        let is_halved = OldRule::HalfTheVolumes.holds_at(self.level);
+        let limit = if is_halved { Self::MAX_VOLUMES / 2 } else { Self::MAX_VOLUMES };
         match self.volumes.len() < limit {
             true => Ok(()),
             false => Err(Refusal::LimitReached { what: Limited::Volumes, limit: limit as u64 }),
@@ -123,7 +124,7 @@ impl State {
         if size <= volume.size {
             return Ok((volume.size, volume.footprint, Displaced::default()));
         }
-        self.needs(FeatureLevel::THIN)?;
+        old_levels::check_growth(self.level)?;
         if let Some(snapshot) = self.snapshots_to_take(volume).next() {
             let (volume, snapshot) = (volume.name.clone(), snapshot.name.clone());
             return Err(Refusal::BeingSnapshotted { volume, snapshot });
@@ -143,7 +144,7 @@ impl State {
         let Some(volume) = released else {
             return Err(self.nothing_to_adopt(create.id));
         };
-        if self.level >= FeatureLevel::ADOPTION {
+        if !OldRule::UncheckedAdoptions.holds_at(self.level) {
             self.check_adoption(volume, &create.spec)?;
         }
         // The volume keeps its provisioning. Members of older releases ignored that field of the new object.
@@ -180,7 +181,7 @@ impl State {
         // Targets and replicas move between nodes. A volume may have moved before a revert left it without a
         // mirror, so the node that it names itself need not hold it either.
         let is_own =
-            self.level >= FeatureLevel::NEWER_DISKS && spec.selector.node == volume.spec.selector.node;
+            !OldRule::NoNewerDisks.holds_at(self.level) && spec.selector.node == volume.spec.selector.node;
         let pinned = spec.selector.node.clone().filter(|_| volume.replication.is_none() && !is_own);
         let selector = Selector { node: pinned, ..spec.selector.clone() };
         let differs = match () {
@@ -227,10 +228,7 @@ impl State {
             (None, Some(snapshot)) => format!("snapshot {}", snapshot.name),
             (None, None) => return Refusal::NothingToAdopt { id },
         };
-        match self.level >= FeatureLevel::ADOPTION {
-            true => Refusal::NotPutAside { id, present },
-            false => Refusal::NothingToAdopt { id },
-        }
+        Refusal::NotPutAside { id, present }
     }
 
     pub(super) fn update_volume(
@@ -309,7 +307,7 @@ impl State {
         let lost = self.nodes.get(&node).is_some_and(|node| node.is_lost(&pool));
         let lost = volume.replication.as_ref().map_or(lost, Replication::is_lost);
         // A released snapshot that was never taken cannot be taken once the volume's data is lost.
-        let never = match lost && self.level >= FeatureLevel::POOLS {
+        let never = match lost && !OldRule::UntakenSnapshotsBlock.holds_at(self.level) {
             true => self.released_untaken(volume),
             false => Vec::new(),
         };
@@ -435,18 +433,11 @@ impl State {
     /// Refuses a count or a policy that is out of range, or that older members would not understand.
     pub(crate) fn check_replicas(&self, spec: &VolumeSpec) -> Result<(), Refusal> {
         if spec.replicas_rise {
-            self.needs(FeatureLevel::DEFAULT_REPLICAS)?;
+            self.level.allows(FeatureLevel::DEFAULT_REPLICAS)?;
         }
         match spec.replicas {
             0 => Err(Refusal::OutOfRange { field: Field::Replicas, rule: Rule::AtLeastOne }),
-            1 if spec.replica_policy.is_default() => Ok(()),
-            1..=Replication::COUNT_MAX => {
-                self.needs(FeatureLevel::REPLICATION)?;
-                if spec.replica_policy.follow_pod {
-                    self.needs(FeatureLevel::MAINTENANCE)?;
-                }
-                Ok(spec.replica_policy.check()?)
-            }
+            1..=Replication::COUNT_MAX => Ok(spec.replica_policy.check()?),
             _ => Err(ReplicaRefusal::Count.into()),
         }
     }
@@ -456,13 +447,8 @@ impl State {
             return Err(Refusal::OutOfRange { field: Field::Size, rule: Rule::Positive });
         }
         self.check_replicas(spec)?;
-        if spec.thin {
-            self.needs(FeatureLevel::THIN)?;
-        }
-        feature_levels(spec.policy()).try_for_each(|level| self.needs(level))?;
-        if spec.source.is_some() && !spec.thin && self.level < FeatureLevel::FULL_COPIES {
-            return Err(Refusal::OutOfRange { field: Field::Thin, rule: Rule::ThinAsItsSource });
-        }
+        self.level.allows(feature_level(spec.policy()))?;
+        old_levels::check_volume(self.level, spec)?;
         if spec.scrub_interval.is_some_and(|seconds| seconds != 0 && !SCRUB_SECONDS.contains(&seconds)) {
             return Err(Refusal::OutOfRange { field: Field::ScrubInterval, rule: Rule::Interval });
         }

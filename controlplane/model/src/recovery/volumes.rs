@@ -193,7 +193,7 @@ impl Recovery<'_> {
     /// aborted attempt, so it is copied again, unless it is the `best`.
     fn holders(&self, evidence: &Evidence<'_>, best: Placement, key: LinkKey) -> Result<Copies, InvalidName> {
         let source = evidence.source().and_then(|source| self.state.replication(source));
-        let links = source.map_or(Links::fresh(key, self.state.level), |source| source.internal.links);
+        let links = source.map_or(Links::fresh(key), |source| source.internal.links);
         let smallest = || evidence.copies().filter_map(|copy| copy.block_size).min();
         let block_size = source.and_then(|source| source.block_size).or_else(smallest);
         let mut replication = Replication::new(links, Stage::Running, Bytes(evidence.size()), block_size);
@@ -242,7 +242,7 @@ impl Recovery<'_> {
             false => block_size.is_some() || ordered.is_some_and(|ordered| ordered.target.is_some()),
         };
         let kept = ordered.map(|ordered| Links { key: ordered.key, authenticated: ordered.authenticated });
-        let links = kept.unwrap_or(Links::fresh(key, self.state.level));
+        let links = kept.unwrap_or(Links::fresh(key));
         let stage = if is_snapshot { Stage::Running } else { Stage::Verifying };
         let mut replication =
             Replication::new(links, stage, Bytes(served.unwrap_or(evidence.size())), block_size);

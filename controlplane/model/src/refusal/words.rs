@@ -81,8 +81,6 @@ words!(
         Bandwidth => "a limit of bandwidth must be from 10M to 1Ti, or 0",
         /// Burst of the limits.
         Burst => "the burst must be at most 1h",
-        /// A volume that shares a snapshot's data.
-        ThinAsItsSource => "it must be true with spec.source until the feature level is raised to 6",
         /// List with at least one entry.
         AtLeastOne => "at least one is needed",
         /// Listeners with one for TCP.

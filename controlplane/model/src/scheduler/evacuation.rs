@@ -4,7 +4,6 @@
 //! emptied at a time, and none begins while many disks look bad, because a common cause is likelier then.
 
 use super::survey::Action;
-use crate::command::FeatureLevel;
 use crate::disks::{DiskSign, Evacuation, EvacuationStage};
 use crate::ids::DiskPath;
 use crate::node::Node;
@@ -79,10 +78,6 @@ impl DiskWatch {
             let mut history = before.remove(pool).unwrap_or_default();
             if node.liveness.is_live() {
                 history.observe(node, pool, now);
-                // Older members cannot read this sign.
-                history.sign.take_if(|(sign, ..)| {
-                    *sign == DiskSign::Corruption && state.level < FeatureLevel::CHECKSUMS
-                });
             }
             let has_record = node.evacuations.contains_key(&pool.pool);
             bad += usize::from(if has_record { node.distrusts(&pool.pool) } else { history.sign.is_some() });

@@ -352,15 +352,13 @@ fn start_replication(
         if state.needs_mirror(volume) && state.snapshots_to_take(volume).next().is_some() {
             timers.wake_in(RECHECK_DELAY);
         }
-        return state
-            .may_replicate(volume)
-            .then(|| Step::Replicate(Links::fresh(new_key(random), state.level)));
+        return state.may_replicate(volume).then(|| Step::Replicate(Links::fresh(new_key(random))));
     }
     let snapshot =
         state.snapshots.get(&id).filter(|snapshot| snapshot.taken_at.is_some() && !snapshot.is_going())?;
     if !state.volumes.contains_key(&snapshot.source) {
         let moves = state.is_drained(&snapshot.placement) && state.block_size(&snapshot.placement).is_some();
-        return moves.then(|| Step::Replicate(Links::fresh(new_key(random), state.level)));
+        return moves.then(|| Step::Replicate(Links::fresh(new_key(random))));
     }
     let source = state.replication(snapshot.source).filter(|source| source.block_size.is_some())?;
     Some(Step::Replicate(source.internal.links))

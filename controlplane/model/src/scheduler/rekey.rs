@@ -2,11 +2,15 @@
 //!
 //! Reviews fill a queue, and each round takes a few entries from it. A volume with a target gets a new epoch,
 //! so it waits until a takeover would find all of its in-sync replicas.
+//!
+//! A key from an old release opens no link, so its volume cannot serve, and its mirror takes healthy replicas
+//! for dead. Such a volume gets a key as soon as the nodes of its in-sync replicas are heard or lost. Until
+//! then its replicas and its in-sync set stay as they are.
 
-use super::{Decision, Step};
-use crate::command::FeatureLevel;
+use super::{Decision, Review, Step};
 use crate::compose::new_key;
 use crate::ids::{NodeName, VolumeId};
+use crate::node::Problem;
 use crate::replication::{Replica, Replication};
 use crate::state::State;
 use basalt_clock::Random;
@@ -17,7 +21,7 @@ use std::time::Duration;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Most keys that one round replaces. Further ones wait for the next.
 const KEYS_MAX: usize = 256;
-/// Most takeovers among them.
+/// Most takeovers among them that pause a volume which serves.
 const TAKEOVERS_MAX: usize = 16;
 
 /// Queue of the volumes and snapshots whose keys are to be replaced.
@@ -62,6 +66,11 @@ impl Rekeys {
             if replication.target.is_none() {
                 return true;
             }
+            if replication.is_keyless() {
+                let is_known = |node: &NodeName| responsive.contains(node) || !state.is_live(node);
+                return !replication.is_target_stale()
+                    && replication.members().map(Replica::node).all(is_known);
+            }
             let has_turn = takeovers < TAKEOVERS_MAX && is_calm(state, *id, replication, responsive);
             takeovers += usize::from(has_turn);
             has_turn
@@ -71,9 +80,20 @@ impl Rekeys {
     }
 }
 
+impl Review<'_> {
+    /// Reviews a volume without a key. A key comes with a new epoch for the same target, so a target that is
+    /// out of sync must move first.
+    pub(super) fn prepare_first_key(&mut self) {
+        let successor = self.successors().next().filter(|_| self.replication.is_target_stale());
+        if let Some(next) = successor {
+            let cause = Problem::new("ReplicaFailed", "the target's replica was out of sync");
+            self.steps.push(Step::Target { replica: next.id, cause: Some(cause) });
+        }
+    }
+}
+
 fn to_rekey(state: &State, id: VolumeId) -> Option<&Replication> {
-    let replication = state.replication(id).filter(|_| state.level >= FeatureLevel::SECURITY)?;
-    replication.needs_link_key().then_some(replication)
+    state.replication(id).filter(|replication| replication.needs_link_key())
 }
 
 /// Returns true if the mirror serves with a stable set, and all in-sync replicas would hear of a new key.

@@ -5,7 +5,6 @@ use super::origins::size_in;
 use super::target::missing_host;
 use super::timers::{Condition, back_off};
 use super::{RECHECK_DELAY, Review, Step};
-use crate::command::FeatureLevel;
 use crate::compose::new_id;
 use crate::ids::{Bytes, Epoch, NodeName, PoolName, RunningTime};
 use crate::integrity;
@@ -46,7 +45,7 @@ impl Review<'_> {
         }
         self.report_doubt(volume);
         if replication.internal.stage == Stage::Verifying {
-            return self.steps.extend(volume.verified_set(self.state.level).map(|_| Step::Verify));
+            return self.steps.extend(volume.verified_set().map(|_| Step::Verify));
         }
         let policy = &volume.spec.replica_policy;
         let goal = Goal {
@@ -59,6 +58,9 @@ impl Review<'_> {
                 || self.state.origin_of(volume.id).is_some()
                 || self.state.snapshots_of(volume.id).next().is_some(),
         };
+        if replication.is_keyless() {
+            return self.prepare_first_key();
+        }
         let retained = self.retained(&goal);
         if volume.lifecycle != Lifecycle::Active && replication.target.is_none() {
             // A released volume gets a target only while its replicas need repair.
@@ -102,7 +104,7 @@ impl Review<'_> {
     /// Reports for as long as a released volume waits for a person, because its state does not show that.
     fn report_doubt(&mut self, volume: &Volume) {
         const REASON: &str = "SetUnverified";
-        if volume.awaits_adoption(self.state.level) {
+        if volume.awaits_adoption() {
             let message = "its in-sync set is in doubt: adopt it and choose a replica, or delete it";
             self.report_misplaced(Some(Problem::new(REASON, message)));
         } else if self.replication.misplaced.as_ref().is_some_and(|problem| problem.reason == REASON) {
@@ -389,10 +391,7 @@ impl Review<'_> {
         let is_volume = state.volumes.contains_key(&id);
         let is_bad =
             |replica: &Replica| integrity::report(&replica.internal.observed).is_some_and(|it| it.bad > 0);
-        let saves = state.level >= FeatureLevel::DAMAGED_SOURCES
-            && is_volume
-            && replicas.iter().any(is_bad)
-            && !planted!("mixed-damaged-source-deleted");
+        let saves = is_volume && replicas.iter().any(is_bad) && !planted!("mixed-damaged-source-deleted");
         for replica in replicas.iter().filter(|it| is_surplus(it) && state.may_remove(id, it.id)) {
             let is_needed = self.may_have_only_good_block(replica, &is_surplus);
             let is_useful = replica.is_intact() || (is_needed && replica.in_sync_until.is_some());

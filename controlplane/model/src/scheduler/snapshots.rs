@@ -54,7 +54,7 @@ impl Review<'_> {
         // The volume's lost replica is not replaced before a person acts, so copies elsewhere make up for it.
         let is_stalled = snapshot.taken_at.is_some()
             && source.replicas.iter().any(Replica::is_lost)
-            && volume.awaits_adoption(self.state.level);
+            && volume.awaits_adoption();
         let goal = Goal {
             count: count.into(),
             demand: snapshot.demand(),

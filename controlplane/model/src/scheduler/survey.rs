@@ -6,7 +6,6 @@
 use super::Scheduler;
 use super::evacuation::DiskWatch;
 use crate::balance::{Arriving, MoveKind, MoveStage, Rebalance, Verdict};
-use crate::command::FeatureLevel;
 use crate::disks::{Evacuation, ReplacementStage};
 use crate::ids::{NodeName, Revision};
 use crate::placement::Placement;
@@ -60,7 +59,7 @@ impl Scheduler {
         now: Duration,
         reserved: impl FnOnce() -> BTreeMap<Placement, Claim>,
     ) -> Option<Actions> {
-        if now < self.survey.due || state.level < FeatureLevel::MAINTENANCE {
+        if now < self.survey.due {
             return None;
         }
         self.survey.due = now + INTERVAL;

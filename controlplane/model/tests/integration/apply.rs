@@ -435,7 +435,7 @@ fn ready_at(level: FeatureLevel) -> State {
 
 #[test]
 fn a_request_is_done_once_until_it_is_forgotten() {
-    let mut state = ready_at(FeatureLevel::ATTACHMENTS);
+    let mut state = ready_at(FeatureLevel(6));
     let key = RequestKey { id: RequestId::new("k").unwrap(), digest: 1 };
     let command =
         |key: &RequestKey, id| Command::new(Timestamp(1), Some(key.clone()), create(1, 1, 1, id, 10, false));
@@ -521,9 +521,9 @@ fn a_pool_keeps_the_allocation_unit_that_it_was_made_with() {
         assert!(refused.contains("it must be 64Ki"), "{refused}");
     }
     // A member that knows nothing of it would have the pool made otherwise.
-    let mut old = ready_at(FeatureLevel::POOLS);
+    let mut old = ready_at(FeatureLevel(3));
     let refused = apply(&mut old, put(7, None, 64 << 10)).result;
-    let needed = FeatureLevel::ALLOCATION_UNIT;
+    let needed = FeatureLevel(4);
     assert!(
         matches!(refused, Err(Refusal::FeatureLevel { needed: wanted, .. }) if wanted == needed),
         "{refused:?}"
@@ -683,7 +683,7 @@ fn a_snapshot_is_taken_restored_and_deleted() {
 
 #[test]
 fn a_thick_restore_needs_its_level_and_all_of_its_space() {
-    let mut state = ready_at(FeatureLevel::TRASH);
+    let mut state = ready_at(FeatureLevel(5));
     apply(&mut state, create_as(1, 1, 1, 1, VolumeSpec { thin: true, ..volume_spec(10) }, false));
     reported(&mut state, 1, 10);
     apply(&mut state, snapshot(1, 1, 1, 7, false));
@@ -694,8 +694,8 @@ fn a_thick_restore_needs_its_level_and_all_of_its_space() {
         Body::CreateVolume(create)
     };
     let early = apply(&mut state, thick(20)).result.unwrap_err().to_string();
-    assert!(early.contains("feature level is raised to 6"), "{early}");
-    apply(&mut state, Body::SetFeatureLevel { level: FeatureLevel::FULL_COPIES }).result.unwrap();
+    assert!(early.contains("needs feature level 6"), "{early}");
+    apply(&mut state, Body::SetFeatureLevel { level: FeatureLevel::FLOOR }).result.unwrap();
     assert!(matches!(apply(&mut state, thick(120)).result, Err(Refusal::PoolTooSmall { .. })));
     apply(&mut state, thick(20)).result.unwrap();
     assert_eq!(state.volumes()[&VolumeId::from_random(9)].footprint, Bytes(20 << 20));
@@ -760,7 +760,7 @@ fn hosts_can_be_kept_from_writing() {
     assert!(!apply(&mut state, change(true)).changes.contains(&Change::Desired(node(1))));
     assert!(apply(&mut state, change(false)).result.is_ok());
     assert!(!state.desired(&node(1)).unwrap().volumes[0].policy.read_only);
-    let mut old = ready_at(FeatureLevel::POOLS);
+    let mut old = ready_at(FeatureLevel(3));
     apply(&mut old, create(1, 1, 1, 1, 10, false));
     let refused = apply(&mut old, change(true)).result;
     assert!(matches!(refused, Err(Refusal::FeatureLevel { .. })), "{refused:?}");
@@ -769,7 +769,7 @@ fn hosts_can_be_kept_from_writing() {
 
 #[test]
 fn what_not_all_members_understand_is_refused() {
-    let mut state = ready_at(FeatureLevel::FIRST);
+    let mut state = ready_at(FeatureLevel(1));
     apply(&mut state, create(9, 1, 1, 9, 1, false));
     let change = VolumeChange { size: Some(Bytes(5 << 20)), ..VolumeChange::default() };
     let refused = apply(&mut state, Body::UpdateVolume { name: name(9), uid: uid(1), change }).result;
@@ -781,13 +781,13 @@ fn what_not_all_members_understand_is_refused() {
     let seen = VolumeObserved { allocated: Some(Bytes(5)), ..seen_online() };
     apply(&mut state, report(1, 1, 1, 100, BTreeMap::from([(id, seen.clone())])));
     assert_eq!(state.volumes()[&id].observed, Some(seen_online()));
-    apply(&mut state, Body::SetFeatureLevel { level: FeatureLevel::THIN });
+    apply(&mut state, Body::SetFeatureLevel { level: FeatureLevel(2) });
     apply(&mut state, report(1, 1, 1, 100, BTreeMap::from([(id, seen.clone())])));
     assert_eq!(state.volumes()[&id].observed, Some(seen.clone()));
     let refuses = VolumeObserved { refused_host: Some("nqn.2026-01.io.basalt:host".into()), ..seen.clone() };
     apply(&mut state, report(1, 1, 1, 100, BTreeMap::from([(id, refuses.clone())])));
     assert_eq!(state.volumes()[&id].observed, Some(seen));
-    apply(&mut state, Body::SetFeatureLevel { level: FeatureLevel::REFUSED_HOSTS });
+    apply(&mut state, Body::SetFeatureLevel { level: FeatureLevel(5) });
     apply(&mut state, report(1, 1, 1, 100, BTreeMap::from([(id, refuses.clone())])));
     assert_eq!(state.volumes()[&id].observed, Some(refuses));
 }
@@ -881,7 +881,7 @@ fn disks_that_a_pool_runs_on_are_not_exchanged_under_its_volumes() {
     let seen = [("/a", Faulted, Some("DiskTwice")), ("/b", Faulted, Some("DiskTwice"))];
     apply(&mut state, report_disks(PoolHealth::Faulted, Some("DiskTwice"), &seen));
     assert!(put(&state, &["/a"]).is_ok() && put(&state, &["/b"]).is_ok());
-    let mut old = ready_at(FeatureLevel::POOLS);
+    let mut old = ready_at(FeatureLevel(3));
     apply(&mut old, put_disks(&["/a", "/b"]));
     apply(&mut old, report_disks(PoolHealth::Online, None, &[("/a", Online, None), ("/b", Online, None)]));
     apply(&mut old, create(1, 1, 1, 1, 10, false));
@@ -892,7 +892,7 @@ fn disks_that_a_pool_runs_on_are_not_exchanged_under_its_volumes() {
 #[test]
 fn a_snapshot_keeps_the_disks_of_its_pool_too_and_older_members_are_not_surprised() {
     let (seen, exchanged) = ([("/d", DiskHealth::Online, None)], put_disks(&["/e"]));
-    let mut old = ready_at(FeatureLevel::THIN);
+    let mut old = ready_at(FeatureLevel(2));
     apply(&mut old, report_disks(PoolHealth::Online, None, &seen));
     apply(&mut old, create(1, 1, 1, 1, 10, false));
     assert!(apply(&mut old, exchanged.clone()).result.is_ok());
@@ -1060,10 +1060,11 @@ fn deletions_do_not_wait_for_a_pool_whose_disks_are_lost_and_are_caught_up_with(
 }
 
 #[test]
-fn a_pool_is_not_abandoned_before_all_members_know_the_word() {
-    let mut state = ready_at(FeatureLevel::THIN);
-    let refused = apply(&mut state, Body::AbandonPool { node: node(1), pool: pool() }).result;
-    assert!(matches!(refused, Err(Refusal::FeatureLevel { needed: FeatureLevel::POOLS, .. })), "{refused:?}");
+fn a_stored_command_is_refused_below_the_level_of_its_envelope() {
+    let mut state = ready_at(FeatureLevel(2));
+    let command = Command::new(Timestamp(1), None, Body::AbandonPool { node: node(1), pool: pool() });
+    let refused = state.apply(Revision(30), &Command { level: FeatureLevel(3), ..command }).result;
+    assert!(matches!(refused, Err(Refusal::FeatureLevel { needed: FeatureLevel(3), .. })), "{refused:?}");
 }
 
 #[test]
@@ -1114,7 +1115,7 @@ fn a_snapshot_that_never_will_be_taken_holds_no_volume_whose_data_is_lost() {
 
 #[test]
 fn members_that_do_not_know_better_apply_deletions_as_before() {
-    let mut state = with_an_untaken_snapshot_put_aside(FeatureLevel::THIN);
+    let mut state = with_an_untaken_snapshot_put_aside(FeatureLevel(2));
     apply(&mut state, Body::AbandonNode { name: node(1) });
     let refused =
         apply(&mut state, Body::DeleteVolume { name: name(1), uid: uid(1), retention: None }).result;
@@ -1148,7 +1149,7 @@ fn a_released_volume_keeps_its_data_and_is_adopted_by_id() {
             apply(&mut state, create_as(2, 2, 1, 1, spec.clone(), true)).result.unwrap_err().to_string();
         assert!(refused.contains(words), "{refused}");
         // Members that do not look at it must not be contradicted.
-        let mut old = ready_at(FeatureLevel::POOLS);
+        let mut old = ready_at(FeatureLevel(3));
         apply(&mut old, create(1, 1, 1, 1, 10, false));
         apply(&mut old, Body::ReleaseVolume { name: name(1), uid: uid(1) });
         assert!(apply(&mut old, create_as(2, 2, 1, 1, spec, true)).result.is_ok());
@@ -1195,14 +1196,14 @@ fn wrong_specifications_are_refused_by_field() {
 
 #[test]
 fn members_are_bound_to_disks_and_ids_are_used_once() {
-    let mut state = bootstrapped_at(FeatureLevel::FIRST);
+    let mut state = bootstrapped_at(FeatureLevel::FLOOR);
     let member = |id: u64, disk: u128| basalt_model::Member {
         id: MemberId::new(id).unwrap(),
         disk: Some(DiskId::from_random(disk)),
         replaces: None,
         peer_address: format!("peer-{id}:1"),
         api_address: format!("api-{id}:1"),
-        supports: FeatureLevel(1),
+        supports: FeatureLevel::FLOOR,
         version: String::new(),
     };
     assert!(matches!(
@@ -1227,14 +1228,14 @@ fn members_are_bound_to_disks_and_ids_are_used_once() {
         apply(&mut state, Body::PutMember(member(2, 2))).result,
         Err(Refusal::MemberRetired { .. })
     ));
-    let raise = apply(&mut state, Body::SetFeatureLevel { level: FeatureLevel(2) }).result;
+    let raise = apply(&mut state, Body::SetFeatureLevel { level: FeatureLevel::SUPPORTED }).result;
     assert!(matches!(raise, Err(Refusal::MemberTooOld { .. })));
 }
 
 /// The bytes of encoding 1. A later version must still read them, and read the same from them.
 #[test]
 fn golden_commands_and_state_stay_readable() {
-    let mut state = ready_at(FeatureLevel::FIRST);
+    let mut state = ready_at(FeatureLevel(1));
     apply(&mut state, create(1, 1, 1, 1, 10, false));
     let key = RequestKey { id: RequestId::new("k").unwrap(), digest: 7 };
     state.apply(Revision(20), &Command::new(Timestamp(9), Some(key.clone()), create(2, 0, 1, 2, 3, false)));
@@ -1252,7 +1253,26 @@ fn check_golden(file: &str, bytes: &[u8]) {
     if is_to_be_written(&path) {
         std::fs::write(&path, bytes).unwrap();
     }
-    assert_eq!(std::fs::read(&path).unwrap(), bytes, "{file} is not what encoding 1 wrote");
+    let (stored, mut bytes) = (std::fs::read(&path).unwrap(), bytes.to_vec());
+    if file.starts_with("command-") {
+        // Only a stored envelope names a level up to the floor.
+        let (old, new) = (Command::decode(&stored).unwrap(), Command::decode(&bytes).unwrap());
+        if old.level.max(new.level) <= FeatureLevel::FLOOR {
+            bytes = Command { level: old.level, ..new }.encode().unwrap();
+        }
+    }
+    assert_eq!(stored, bytes, "{file} is not what encoding 1 wrote");
+}
+
+/// Returns a state or command as it is with keys of links that were sent in clear text.
+fn without_link_keys(bytes: Vec<u8>) -> String {
+    String::from_utf8(bytes).unwrap().replace(r#","authenticated":true"#, "")
+}
+
+/// Returns the bytes of a state of level 12 as level 11 wrote them. The scheduler replaces the keys of that
+/// level, so tests cannot play it.
+fn as_level_11(state: &State) -> Vec<u8> {
+    without_link_keys(state.encode().unwrap()).replacen(r#""level":12"#, r#""level":11"#, 1).into_bytes()
 }
 
 /// True for a new golden file under `BASALT_BLESS`. One that exists stands for stored data, and never

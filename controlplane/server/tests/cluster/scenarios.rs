@@ -2,7 +2,7 @@
 
 use basalt_client::{ClientError, Committed, Event, Object};
 use basalt_identity::Role;
-use basalt_model::{AttachmentChange, Drain, FeatureLevel, Mutation, Node, NodeName, RepairPolicy, Revision};
+use basalt_model::{Drain, Mutation, Node, NodeName, RepairPolicy, Revision};
 use basalt_proto::api::Reason;
 
 use crate::fixture::{Cluster, http_get, leader, put_node, request, voters, within};
@@ -134,32 +134,13 @@ async fn collect(watch: &mut basalt_client::Watch, seen: &mut Vec<Event>, nodes:
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_founded_at_a_lower_level_knows_attachments_once_it_is_raised() {
+async fn only_the_operator_marks_a_snapshot() {
     let mut cluster = Cluster::start(0);
     cluster.prepare(1);
-    cluster.run(1, cluster.command(1).args(["--bootstrap", "--initial-feature-level=5"]));
-    let client = cluster.client();
-    leader(&client).await;
-    let attach = Mutation::SetAttachments {
-        name: "missing".parse().unwrap(),
-        uid: None,
-        change: AttachmentChange::default(),
-    };
-    assert_eq!(client.change_once(&attach).await.unwrap_err().reason(), Some(Reason::Precondition));
-    client.change_once(&Mutation::SetFeatureLevel { level: FeatureLevel::ATTACHMENTS }).await.unwrap();
-    assert_eq!(client.change_once(&attach).await.unwrap_err().reason(), Some(Reason::NotFound));
-}
-
-#[tokio::test]
-async fn only_the_operator_marks_a_snapshot_and_only_from_level_20_on() {
-    let mut cluster = Cluster::start(0);
-    cluster.prepare(1);
-    cluster.run(1, cluster.command(1).args(["--bootstrap", "--initial-feature-level=19"]));
+    cluster.run(1, cluster.command(1).args(["--bootstrap"]));
     let (person, operator) = (cluster.client_of(&[1], Role::Cli), cluster.client_of(&[1], Role::Operator));
     leader(&person).await;
     let id = basalt_model::VolumeId::from_random(1);
-    assert_eq!(operator.mark_expendable(id).await.unwrap_err().reason(), Some(Reason::Precondition));
-    person.change_once(&Mutation::SetFeatureLevel { level: FeatureLevel::EXPENDABLE }).await.unwrap();
     operator.mark_expendable(id).await.unwrap();
     assert_eq!(person.mark_expendable(id).await.unwrap_err().reason(), Some(Reason::Forbidden));
     assert!(person.space_of(id).await.unwrap().is_empty());

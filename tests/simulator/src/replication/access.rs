@@ -7,9 +7,7 @@ use crate::control::invariants::broken;
 use crate::control::node_name;
 use crate::event;
 use crate::run::Violation;
-use basalt_model::{
-    Attachment, AttachmentChange, FeatureLevel, HostId, HostNqn, Login, LoginKey, Mutation, Proof,
-};
+use basalt_model::{Attachment, AttachmentChange, HostId, HostNqn, Login, LoginKey, Mutation, Proof};
 use basalt_nvme_wire::reservation::{
     ParsedReport, PersistenceChange, Register, RegisterAction, ReservationKey,
 };
@@ -128,7 +126,7 @@ impl World {
             let login = Login { version: 1, proof: Proof::DhChap, keys: vec![key_of(host)], addresses: None };
             (host_nqn(host).to_string(), login)
         };
-        let login = guest.filter(|_| self.state.level() >= FeatureLevel::LOGINS).map(login);
+        let login = guest.map(login);
         self.access.has_login = login.is_some();
         let change = AttachmentChange {
             replaces,

@@ -15,8 +15,8 @@ use basalt_clock::{Instant, Random};
 use basalt_core::Role;
 use basalt_model::recovery::{self, Inventories, Request};
 use basalt_model::{
-    Drain, FeatureLevel, LinkKey, MemberId, Mutation, NodeName, Placement, RunningTime, State, Timestamp,
-    Volume, VolumeChange, VolumeId, VolumeState,
+    Drain, LinkKey, MemberId, Mutation, NodeName, Placement, RunningTime, State, Timestamp, Volume,
+    VolumeChange, VolumeId, VolumeState,
 };
 use basalt_raft::MemoryDisk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -278,14 +278,10 @@ impl World {
     }
 
     fn decide(&mut self, volume: &Volume) {
-        let (VolumeState::Unavailable { reason, message } | VolumeState::Faulted { reason, message }) =
-            &volume.state
+        let (VolumeState::Unavailable { reason, .. } | VolumeState::Faulted { reason, .. }) = &volume.state
         else {
             return;
         };
-        if message.contains("members raise-level") && self.is_to_upgrade() {
-            return self.order(Mutation::SetFeatureLevel { level: FeatureLevel::SUPPORTED });
-        }
         let Some(shown) = volume.replication.as_ref().map(|all| all.as_shown(volume.epoch)) else { return };
         let gone =
             self.faults.lost.and_then(|node| shown.on(&node_name(node))).filter(|copy| !copy.is_lost());

@@ -59,7 +59,6 @@ impl World {
             volume.hosts.sweep(Some(volume.roles.target), Ask::Read);
         }
         self.check_access()?;
-        self.check_former_keys()?;
         self.expect_service(RECOVERY_MAX, "volumes are served again")?;
         self.expect(RECOVERY_MAX, "hosts see the size that was ordered", |world| {
             world.volumes.iter().find_map(|volume| {
@@ -163,7 +162,7 @@ impl World {
             .find_map(|node| self.disorder(node).map(|detail| format!("node {node} {detail}")))
             .or_else(|| self.unbalanced())
             .or_else(|| super::encryption::unfinished(&self.state))
-            .or_else(|| self.keys.unreplaced(&self.state))
+            .or_else(|| super::upgrade::expired_key(&self.state))
     }
 
     fn is_former(&self, volume: &Volume) -> bool {

@@ -53,8 +53,8 @@ pub fn owns(name: &str) -> bool {
 /// # Errors
 /// Violation of a rule.
 pub fn run(seed: Seed) -> Result<Tally, Violation> {
-    // The pools of one seed in four allocate whole extents.
-    let level = if seed.0 % 4 == 3 { FeatureLevel::CONTROLLERS } else { FeatureLevel::SUPPORTED };
+    // The pools of one seed in four have no log of checksums.
+    let level = if seed.0 % 4 == 3 { FeatureLevel::RELEASE_0_3 } else { FeatureLevel::SUPPORTED };
     let mut world = World::new(SeededRandom::new(seed.0 ^ 0xb17_f11b), level);
     world.key_service = (seed.0 % ENCRYPTED_EVERY == 1).then(KeyService::new);
     for node in world.living() {

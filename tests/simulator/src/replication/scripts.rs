@@ -28,6 +28,7 @@ const CLEAN: Step = Sleep(4_200);
 const COPY_ASIDE: Step = Do(World::copy_aside);
 const RESTORE: Step = Do(World::restore_control);
 const RAISE: Step = Do(World::raise_level);
+const ROTATE: Step = Do(World::rotate_links);
 const REKEY: Step = Await(Mark("key-replaced"));
 const REGISTER: Step = Do(World::register);
 const REATTACH: Step = Do(World::reattach);
@@ -446,44 +447,36 @@ pub(super) const SCRIPTS: &[Script] = &[
     },
 ];
 
-/// Scripts that raise the feature level of a cluster whose links are clear text. They need no redundancy.
+/// Scripts that raise the feature level, or rotate the keys of links. They need no redundancy.
 #[rustfmt::skip]
 pub(super) const UPGRADES: &[Script] = &[
     Script {
-        name: "upgrade without a fault",
+        name: "upgrade and rotation without a fault",
         bugs: &["link-rekey-keeps-epoch", "link-rekey-keeps-key", "link-former-key-stays"],
-        steps: &[Load, Do(World::upgrade_calmly)],
+        steps: &[Load, Do(World::upgrade_calmly), Do(World::rotate_links_calmly)],
     },
     Script {
         name: "fault in a rekey",
         bugs: &[],
         steps: &[
-            Act(Snapshot, Target), Load, Sleep(300), RAISE, Load, REKEY,
+            Act(Snapshot, Target), Load, Sleep(300), RAISE, ROTATE, Load, REKEY,
             OneOf(&[Kill, PowerFailure, Pause, ControlCut, PeersCut, Reset, LeaderCrash], Member, 4_000), Load, Await(Serving), Load,
         ],
     },
     Script {
         name: "rekey in a rebuild",
         bugs: &[],
-        steps: &[Load, OneOf(CRASH, Standby, 500), Await(Set), Load, Await(Copy), RAISE, Load, REKEY, Load],
+        steps: &[Load, OneOf(CRASH, Standby, 500), Await(Set), Load, Await(Copy), RAISE, ROTATE, Load, REKEY, Load],
     },
     Script {
         name: "rotation without a fault",
         bugs: &[],
-        steps: &[Load, Do(World::upgrade_calmly), Do(World::rotate_links_calmly)],
-    },
-    Script {
-        name: "fault in a rotation",
-        bugs: &[],
-        steps: &[
-            Act(Snapshot, Target), RAISE, Load, REKEY, Await(Serving), Sleep(1_500), Do(World::rotate_links), Load, REKEY,
-            OneOf(&[Kill, PowerFailure, Pause, ControlCut, PeersCut, Reset, LeaderCrash], Member, 4_000), Load, Await(Serving), Load,
-        ],
+        steps: &[Load, Do(World::rotate_links_calmly)],
     },
     Script {
         name: "restore from before a rekey",
         bugs: &[],
-        steps: &[COPY_ASIDE, RAISE, Load, REKEY, Load, Await(Serving), Load, RESTORE],
+        steps: &[COPY_ASIDE, RAISE, ROTATE, Load, REKEY, Load, Await(Serving), Load, RESTORE],
     },
     Script {
         name: "restore of an adopted volume from before the upgrade",

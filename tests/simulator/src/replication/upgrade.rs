@@ -1,4 +1,4 @@
-//! Upgrade of a cluster whose links are clear text, and the checkers of link keys.
+//! Raise of the feature level, rotation of link keys, and the checkers of both.
 
 use super::volume::node_number;
 use super::world::World;
@@ -8,7 +8,6 @@ use crate::run::Violation;
 use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial};
 use basalt_model::{FeatureLevel, Mutation, State, Volume, VolumeId};
 use basalt_replica_wire::Session;
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Time after which no node may accept a key that was replaced.
@@ -17,50 +16,14 @@ const FORMER_KEY_MAX: Duration = Duration::from_secs(4);
 /// Time in which a cluster without faults answers.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 
-type Key = [u8; 16];
-
-/// Link keys as a listener on the network knows them.
-#[derive(Default)]
-pub(super) struct Keys {
-    /// Keys that were ever ordered as clear text.
-    overheard: BTreeSet<Key>,
-    /// Volumes and snapshots whose present key is one of them.
-    clear: BTreeSet<VolumeId>,
-    /// Last such key of each volume and snapshot, until it is shown to be useless.
-    untried: BTreeMap<VolumeId, Key>,
-    /// Volumes and snapshots with an authenticated key, and that key.
-    authenticated: BTreeMap<VolumeId, Key>,
-}
-
-impl Keys {
-    /// Takes a committed state, and checks that no overheard key passes for a secret.
-    pub(super) fn follow(&mut self, state: &State) -> Result<(), Violation> {
-        self.clear.clear();
-        for volume in
-            state.nodes().keys().filter_map(|node| state.desired(node)).flat_map(|node| node.volumes)
-        {
-            let Some(order) = volume.replication else { continue };
-            if !order.authenticated {
-                self.overheard.insert(order.key.0);
-                self.clear.insert(volume.id);
-                self.untried.insert(volume.id, order.key.0);
-            } else if self.overheard.contains(&order.key.0) {
-                return Err(broken("a key that has travelled is replaced", volume.name));
-            } else {
-                self.authenticated.insert(volume.id, order.key.0);
-            }
-        }
-        Ok(())
-    }
-
-    /// Names a key that is yet to be replaced.
-    pub(super) fn unreplaced(&self, state: &State) -> Option<String> {
-        let has_expired =
-            |volume: &&Volume| volume.replication.as_ref().is_some_and(|set| set.link_key_expired);
-        let expired = state.volumes().values().find(has_expired).map(|volume| &volume.id);
-        let id = self.clear.first().filter(|_| state.level() >= FeatureLevel::SECURITY).or(expired)?;
-        Some(format!("the link key of {id} is clear text or has expired"))
-    }
+/// Names a volume whose key is yet to be replaced.
+pub(super) fn expired_key(state: &State) -> Option<String> {
+    let has_expired = |volume: &&Volume| volume.replication.as_ref().is_some_and(|set| set.link_key_expired);
+    state
+        .volumes()
+        .values()
+        .find(has_expired)
+        .map(|volume| format!("the link key of {} has expired", volume.id))
 }
 
 impl World {
@@ -75,7 +38,7 @@ impl World {
 
     /// Raises the level of a whole cluster under load. The in-sync sets must stay as they are.
     pub(super) fn upgrade_calmly(&mut self) -> Result<(), Violation> {
-        self.rekey_calmly(Self::raise_level)
+        self.change_calmly(Self::raise_level)
     }
 
     pub(super) fn rotate_links(&mut self) -> Result<(), Violation> {
@@ -86,14 +49,15 @@ impl World {
     /// Rotates the keys of a whole cluster under load. The former key must then open no link.
     pub(super) fn rotate_links_calmly(&mut self) -> Result<(), Violation> {
         let id = self.subject().id;
-        let Some(former) = self.keys.authenticated.get(&id).copied().map(LinkSecret) else {
-            return Ok(());
-        };
+        let orders = self.state.nodes().keys().filter_map(|node| self.state.desired(node));
+        let order = orders.flat_map(|node| node.volumes).find(|volume| volume.id == id);
+        let Some(replication) = order.and_then(|order| order.replication) else { return Ok(()) };
+        let former = LinkSecret(replication.key.0);
         if self.links_opened_by(id, former)? == 0 {
             return Err(broken("a key opens links until it is replaced", id.to_string()));
         }
-        self.rekey_calmly(Self::rotate_links)?;
-        self.wait(ANSWER_MAX, |world| world.keys.unreplaced(&world.state).is_none())?;
+        self.change_calmly(Self::rotate_links)?;
+        self.wait(ANSWER_MAX, |world| expired_key(&world.state).is_none())?;
         self.pass(FORMER_KEY_MAX)?;
         match self.links_opened_by(id, former)? {
             0 => Ok(()),
@@ -101,7 +65,7 @@ impl World {
         }
     }
 
-    fn rekey_calmly(&mut self, begin: fn(&mut Self) -> Result<(), Violation>) -> Result<(), Violation> {
+    fn change_calmly(&mut self, begin: fn(&mut Self) -> Result<(), Violation>) -> Result<(), Violation> {
         let members =
             |world: &Self| Vec::from_iter(world.volumes.iter().map(|volume| volume.roles.members()));
         let (before, end) = (members(self), self.now() + 2 * FORMER_KEY_MAX);
@@ -113,20 +77,6 @@ impl World {
                     "a rekey drops no replica",
                     format!("{before:?} became {:?}", members(self)),
                 ));
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that no replica of a whole cluster accepts a key that was replaced.
-    pub(super) fn check_former_keys(&mut self) -> Result<(), Violation> {
-        if self.keys.untried.is_empty() || !self.keys.clear.is_empty() {
-            return Ok(());
-        }
-        self.pass(FORMER_KEY_MAX)?;
-        for (id, key) in std::mem::take(&mut self.keys.untried) {
-            if self.links_opened_by(id, LinkSecret(key))? > 0 {
-                return Err(broken("a former key opens no link", id.to_string()));
             }
         }
         Ok(())

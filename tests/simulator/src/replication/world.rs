@@ -11,7 +11,6 @@ use super::excuses::Damage;
 use super::faults::Faults;
 use super::hosts::{Hosts, REGION_BYTES};
 use super::rot::Rotten;
-use super::upgrade::Keys;
 use super::users::Users;
 use super::volume::{Meters, Roles, Volume};
 use crate::cluster::body::{AgentBody, Link};
@@ -71,8 +70,7 @@ pub(super) struct World {
     pub(super) access: Access,
     /// `None` in a world whose volumes are not encrypted.
     pub(super) key_service: Option<KeyService>,
-    pub(super) keys: Keys,
-    /// True if new volumes get checksums, once the feature level allows it.
+    /// True if new volumes get checksums.
     pub(super) has_checksums: bool,
     /// Pages that this episode has damaged; `None` outside the scenario `rot`.
     pub(super) rotten: Option<Vec<Rotten>>,
@@ -142,7 +140,6 @@ impl World {
             administrator: Administrator::default(),
             access: Access::default(),
             key_service: None,
-            keys: Keys::default(),
             has_checksums: false,
             rotten: None,
             damage: Damage::default(),
@@ -286,7 +283,6 @@ impl World {
         if before.incarnation() == self.state.incarnation() {
             check_commitment(&before, &self.state)?;
         }
-        self.keys.follow(&self.state)?;
         self.wake_operator();
         self.use_new_volume();
         self.follow_snapshots();

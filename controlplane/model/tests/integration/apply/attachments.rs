@@ -74,7 +74,7 @@ fn served_at(level: FeatureLevel) -> State {
 }
 
 fn served() -> State {
-    served_at(FeatureLevel::ATTACHMENTS)
+    served_at(FeatureLevel::FLOOR)
 }
 
 #[test]
@@ -173,24 +173,21 @@ fn a_volume_that_may_hold_data_is_never_blank_again() {
 
 #[test]
 fn nothing_of_level_6_is_kept_below_it() {
-    let mut state = served_at(FeatureLevel::TRASH);
+    let mut state = served_at(FeatureLevel(5));
     let Body::ReportNode(mut seen) = confirmation(&state) else { unreachable!() };
     seen.observed.as_mut().unwrap().blank_disks.insert("/spare".parse().unwrap(), Bytes(1));
     assert_eq!(state.news(&seen), None);
-    assert!(apply(&mut state, set(change(0, &[7]))).result.is_err());
-    accept(&mut state, Body::SetFeatureLevel { level: FeatureLevel::ATTACHMENTS });
+    accept(&mut state, Body::SetFeatureLevel { level: FeatureLevel(6) });
     assert!(state.news(&seen).is_some());
     accept(&mut state, set(change(0, &[7])));
     assert!(!volume(&state).blank);
 }
 
 #[test]
-fn a_claim_is_recorded_from_level_11_on_and_only_for_the_owner() {
+fn a_claim_is_recorded_only_for_the_owner() {
     let record =
         |owner, record: &str| Body::SetClaimRecord { name: name(1), uid: uid(owner), record: record.into() };
-    let refused = apply(&mut served_at(FeatureLevel::SPACE), record(1, "{}")).result;
-    assert!(matches!(refused, Err(Refusal::FeatureLevel { .. })));
-    let mut state = served_at(FeatureLevel::MAINTENANCE);
+    let mut state = served_at(FeatureLevel(11));
     assert!(apply(&mut state, record(2, "{}")).result.is_err());
     assert!(apply(&mut state, record(1, &"x".repeat(Volume::CLAIM_RECORD_BYTES_MAX + 1))).result.is_err());
     let command = Command::new(Timestamp(5), None, record(1, r#"{"binding":null}"#));
@@ -207,7 +204,7 @@ fn a_claim_is_recorded_from_level_11_on_and_only_for_the_owner() {
 /// The bytes of level 6. A later version must still read them.
 #[test]
 fn golden_attachments_stay_readable() {
-    let mut state = served();
+    let mut state = served_at(FeatureLevel(6));
     accept(&mut state, set(change(0, &[7, 8])));
     confirm(&mut state);
     let command = Command::new(Timestamp(5), None, set(change(1, &[8, 9])));
@@ -219,12 +216,12 @@ fn golden_attachments_stay_readable() {
 
 #[test]
 fn vacant_disks_are_stored_from_level_11_on() {
-    let mut state = served_at(FeatureLevel::SPACE);
+    let mut state = served_at(FeatureLevel(10));
     let Body::ReportNode(mut seen) = confirmation(&state) else { unreachable!() };
     let disk = basalt_model::VacantDisk { model: "M 1".into(), paths: ["/dev/sdb".into()].into() };
     seen.observed.as_mut().unwrap().vacant_disks.insert("/spare".parse().unwrap(), disk);
     assert!(state.news(&seen).and_then(|news| news.observed).is_none());
-    accept(&mut state, Body::SetFeatureLevel { level: FeatureLevel::MAINTENANCE });
+    accept(&mut state, Body::SetFeatureLevel { level: FeatureLevel(11) });
     let command = Command::new(Timestamp(5), None, Body::ReportNode(state.news(&seen).unwrap()));
     state.apply(Revision(30), &command).result.unwrap();
     assert_eq!(state.nodes()[&seen.node].observed.vacant_disks.len(), 1);

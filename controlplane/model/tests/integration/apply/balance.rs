@@ -180,14 +180,14 @@ fn the_bandwidth_is_shared_and_yields_to_a_repair() {
 
 #[test]
 fn a_move_outlasts_its_destination_and_the_leader() {
-    let mut played = Played::lopsided_at(FeatureLevel::MAINTENANCE, 1);
+    let mut played = Played::lopsided_at(FeatureLevel(12), 1);
     played.slow = true;
     played.start_move(0, 2);
     played.lose(2);
     played.change_leader();
     played.tick(30);
     assert_eq!((played.members(), played.replicas()), (vec![0, 1], vec![0, 1, 2]));
-    check_golden("state-11-rebalance", &played.state.encode().unwrap());
+    check_golden("state-11-rebalance", &as_level_11(&played.state));
     let is_new = |command: &&Command| matches!(command.body, Body::Balance(_) | Body::Survey(_));
     for (command, file) in played.log.iter().filter(is_new).zip(["command-11-rebalance", "command-11-move"]) {
         check_golden(file, &command.encode().unwrap());
@@ -242,20 +242,10 @@ fn a_target_does_not_move_away_from_a_host() {
 }
 
 #[test]
-fn bad_requests_and_lower_levels_are_refused() {
+fn bad_requests_are_refused() {
     let mut played = Played::lopsided(2);
     assert_eq!(played.start(Vec::new(), 1), Err(BalanceRefusal::Moves.into()));
     assert_eq!(played.start(played.plan().moves, 0), Err(BalanceRefusal::Bandwidth.into()));
-    let mut old = Played::serving(2, 2);
-    let replica_policy = Some(ReplicaPolicy { follow_pod: true, ..ReplicaPolicy::default() });
-    let written = old.log.len();
-    for refused in [
-        old.ask(Mutation::Balance(BalanceRequest::Cancel)),
-        old.change(VolumeChange { replica_policy, ..VolumeChange::default() }),
-    ] {
-        assert!(matches!(refused, Err(Refusal::FeatureLevel { .. })));
-    }
-    assert_eq!(old.log.len(), written);
 }
 
 #[test]

@@ -30,7 +30,7 @@ pub(super) fn assert_refused<T: std::fmt::Debug>(result: Result<T, Refusal>, wor
 impl Played {
     /// Cluster in which these nodes have a write-back cache without consent.
     fn cached(nodes: usize, cached: &[u8]) -> Self {
-        let mut played = Self::of_level(FeatureLevel::CACHE, nodes);
+        let mut played = Self::of_level(FeatureLevel::FLOOR, nodes);
         cached.iter().for_each(|n| played.set_cache(*n, Some(write_back(false))).unwrap());
         played
     }
@@ -63,15 +63,8 @@ impl Played {
 
 #[test]
 fn nothing_about_caches_is_stored_below_their_level() {
-    let mut played = Played::of_level(FeatureLevel::LINK_ROTATION, 1);
-    assert!(matches!(played.set_cache(0, Some(write_back(true))), Err(Refusal::FeatureLevel { .. })));
-    let mut spec = VolumeSpec { uncached: true, ..replicated(1) };
-    assert!(matches!(played.create(0, spec.clone()), Err(Refusal::FeatureLevel { .. })));
-    (spec.encrypted, spec.replica_policy.follow_pod) = (true, true);
-    assert_eq!(
-        Command::new(Timestamp(1), None, create_as(0, 0, 0, 1, spec, false)).level,
-        FeatureLevel::CACHE
-    );
+    let mut played = Played::of_level(FeatureLevel(14), 1);
+    assert_refused(played.create(0, VolumeSpec { uncached: true, ..replicated(1) }), "level 15");
     played.close_pool("CacheLost");
     assert_eq!(played.state.nodes()[&node(0)].observed.pools[&pool()].cache, None);
 }
@@ -189,9 +182,9 @@ fn replicas_behind_a_lost_cache_are_replaced_as_those_on_a_dead_disk() {
 
 #[test]
 fn golden_caches_stay_readable() {
-    let mut played = Played::cached(1, &[]);
+    let mut played = Played::of_level(FeatureLevel(15), 1);
     played.set_cache(0, Some(write_back(true))).unwrap();
-    let command = played.log.iter().find(|command| command.level == FeatureLevel::CACHE).unwrap();
+    let command = played.log.iter().rfind(|command| matches!(command.body, Body::PutNode { .. })).unwrap();
     check_golden("command-15-cache", &command.encode().unwrap());
     played.create(0, VolumeSpec { uncached: true, ..replicated(1) }).unwrap();
     played.close_pool("CacheLost");

@@ -235,20 +235,6 @@ fn a_node_without_a_guard_counts_as_down_at_once() {
 }
 
 #[test]
-fn no_cordon_is_stored_below_its_level() {
-    let mut played = Played::serving(2, 2);
-    let cordon = Some(CordonRequest::default());
-    let refusal =
-        Refusal::FeatureLevel { needed: FeatureLevel::MAINTENANCE, level: FeatureLevel::REPLICATION };
-    assert_eq!(
-        played.ask(Mutation::SetCordon { node: node(0), cordon: cordon.clone() }),
-        Err(refusal.clone())
-    );
-    assert_eq!(played.apply(Body::SetCordon { node: node(0), cordon }), Err(refusal));
-    assert!(!String::from_utf8_lossy(&played.state.encode().unwrap()).contains("cordon"));
-}
-
-#[test]
 fn a_log_with_cordons_replays_to_its_state() {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/log-11-cordons");
     if is_to_be_written(&path) {
@@ -261,7 +247,7 @@ fn a_log_with_cordons_replays_to_its_state() {
         let lines: Vec<_> = log.map(|command| command.encode().unwrap()).collect();
         std::fs::write(&path, lines.join(&b'\n')).unwrap();
     }
-    let mut state = State::at_level(FeatureLevel::MAINTENANCE);
+    let mut state = State::at_level(FeatureLevel(11));
     for (line, revision) in std::fs::read(path).unwrap().split(|byte| *byte == b'\n').zip(1..) {
         state.apply(Revision(revision), &Command::decode(line).unwrap()).result.unwrap();
     }

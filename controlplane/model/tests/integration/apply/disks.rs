@@ -176,12 +176,12 @@ fn heat_a_full_file_system_and_rare_errors_do_not_but_repeated_errors_do() {
 
 #[test]
 fn many_bad_disks_cause_no_storm_not_even_as_they_recover() {
-    let mut played = serving_at(FeatureLevel::MAINTENANCE, 6, 3);
+    let mut played = serving_at(FeatureLevel(12), 6, 3);
     let before = played.replicas();
     played.show(&[0, 1, 2], errors());
     played.tick(100);
     assert!(played.notice(1).unwrap().message.contains("many disks look bad at once"));
-    check_golden("state-11-evacuation", &played.state.encode().unwrap());
+    check_golden("state-11-evacuation", &as_level_11(&played.state));
     played.show(&[0], errors());
     played.tick(30);
     played.show(&[], errors());
@@ -227,12 +227,12 @@ fn an_evacuation_without_room_keeps_its_replicas_and_can_be_dismissed_or_turned_
 
 #[test]
 fn a_named_blank_disk_replaces_a_dead_one_without_a_spare_node() {
-    let mut played = serving_at(FeatureLevel::MAINTENANCE, 3, 3);
+    let mut played = serving_at(FeatureLevel(12), 3, 3);
     played.take(0, 0, 0);
     played.kill_disk();
     played.name_disk("/new");
     played.tick(1);
-    check_golden("state-11-replacement", &played.state.encode().unwrap());
+    check_golden("state-11-replacement", &as_level_11(&played.state));
     check_golden(
         "command-11-replacement",
         &played
@@ -290,13 +290,12 @@ fn a_replacement_waits_until_sole_copies_are_deleted_or_have_another() {
 
 #[test]
 fn below_its_level_a_replacement_leaves_no_trace() {
-    let mut played = Played::serving(3, 3);
+    let mut played = serving_at(FeatureLevel(10), 3, 3);
     played.kill_disk();
     played.name_disk("/new");
     played.ask(Mutation::AbandonPool { node: node(0), pool: pool() }).unwrap();
     played.tick(5);
     assert!(played.state.nodes()[&node(0)].replacements.is_empty());
-    assert!(played.log.iter().all(|command| command.level < FeatureLevel::MAINTENANCE));
 }
 
 #[test]

@@ -34,7 +34,6 @@ impl Played {
 #[test]
 fn an_import_that_could_not_become_its_volume_is_refused() {
     let plain = || request(volume_spec(8));
-    assert_refused(Played::of_level(FeatureLevel::LIMITS, 1).import(0, plain()), "raise-level 18");
     let mut played = Played::with_blocks(&[512]);
     for (wrong, words) in [
         (ImportRequest { size: Bytes(u64::MAX), ..plain() }, "whole MiB"),
@@ -48,16 +47,12 @@ fn an_import_that_could_not_become_its_volume_is_refused() {
 }
 
 #[test]
-fn a_thick_restore_needs_its_room_once_if_all_nodes_can_convert() {
+fn a_thick_restore_needs_its_room_once() {
     let import = || Mutation::ImportSnapshot {
         name: snapshot_name(0),
         uid: Snapshot::INTERNAL_OWNER.parse().ok(),
         request: ImportRequest { data: Bytes(800 << 20), ..request(volume_spec(800)) },
     };
-    assert_refused(
-        Played::at_level(FeatureLevel::CONTROLLERS, &[512]).ask(import()),
-        "too little free space",
-    );
     let mut played = Played::with_blocks(&[512]);
     played.ask(import()).unwrap();
     played.data.insert(snapshot_name(0).to_string(), 800);
@@ -146,7 +141,7 @@ fn an_import_on_a_lost_node_says_so_and_the_next_goes_elsewhere() {
 
 #[test]
 fn golden_encrypted_imports_take_only_the_key_of_their_backup() {
-    let mut played = Played::at_level(FeatureLevel::BACKUPS, &[512]);
+    let mut played = Played::at_level(FeatureLevel(18), &[512]);
     let spec = || VolumeSpec { encrypted: true, ..volume_spec(8) };
     played.import(0, request(spec())).unwrap();
     let id = played.imported(0).key.unwrap();
@@ -163,7 +158,7 @@ fn golden_encrypted_imports_take_only_the_key_of_their_backup() {
         "another key",
     );
     played.import(1, after(0, spec())).unwrap();
-    let command = played.log.iter().rfind(|command| command.level == FeatureLevel::BACKUPS).unwrap();
+    let command = played.log.iter().rfind(|command| matches!(command.body, Body::ImportSnapshot(_))).unwrap();
     check_golden("command-18-import", &command.encode().unwrap());
     check_golden("state-18-imports", &played.state.encode().unwrap());
     played.create(0, restored(1, spec())).unwrap();

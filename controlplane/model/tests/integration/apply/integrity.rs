@@ -22,7 +22,11 @@ pub(super) fn bad(offsets: &[u64]) -> IntegrityReport {
 impl Played {
     /// Cluster with two replicas of volume 0 and of its snapshot, which is smaller.
     fn checksummed() -> Self {
-        let mut played = Self::of_level(FeatureLevel::CHECKSUMS, 2);
+        Self::checksummed_at(FeatureLevel::FLOOR)
+    }
+
+    fn checksummed_at(level: FeatureLevel) -> Self {
+        let mut played = Self::of_level(level, 2);
         played.create(0, replicated(2)).unwrap();
         played.take(0, 0, 0);
         played.change(VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() }).unwrap();
@@ -116,17 +120,12 @@ impl Played {
 
 #[test]
 fn nothing_about_checksums_is_stored_below_their_level() {
-    let mut played = Played::of_level(FeatureLevel::CACHE, 2);
+    let mut played = Played::of_level(FeatureLevel(15), 2);
     played.deviate(|_, seen| seen.integrity = Some(clean()));
     played.create(0, with(Some(false))).unwrap();
     played.create(1, replicated(2)).unwrap();
     played.set_checksums(false).unwrap();
-    for refused in [
-        played.create(2, with(Some(true))),
-        played.set_checksums(true),
-        played.set_interval(0),
-        played.scrub(),
-    ] {
+    for refused in [played.create(2, with(Some(true))), played.set_checksums(true), played.set_interval(0)] {
         assert_refused(refused, "raise-level 16");
     }
     let stored = String::from_utf8(played.state.encode().unwrap()).unwrap();
@@ -229,7 +228,7 @@ fn a_block_is_lost_only_if_every_in_sync_copy_is_bad() {
 
 #[test]
 fn found_blocks_stay_counted_while_their_replica_is_out_of_sync() {
-    for (level, while_away) in [(FeatureLevel::CONTROLLERS, 0), (FeatureLevel::RELEASE_0_3, 4)] {
+    for (level, while_away) in [(FeatureLevel(19), 0), (FeatureLevel::RELEASE_0_3, 4)] {
         let mut played = Played::of_level(level, 2);
         played.create(0, replicated(2)).unwrap();
         played
@@ -417,10 +416,13 @@ fn progress_takes_few_commits() {
 
 #[test]
 fn golden_checksums_stay_readable() {
-    let mut played = Played::checksummed();
+    let mut played = Played::checksummed_at(FeatureLevel(16));
     played.set_interval(3_600).unwrap();
     played.scrub().unwrap();
-    let commands = played.log.iter().filter(|command| command.level == FeatureLevel::CHECKSUMS);
+    let commands = played.log.iter().filter(|command| match &command.body {
+        Body::UpdateVolume { change, .. } => change.scrub_interval.is_some(),
+        body => matches!(body, Body::CreateVolume(_) | Body::ScrubVolume { .. }),
+    });
     for (command, kind) in commands.zip(["create", "interval", "scrub"]) {
         check_golden(&format!("command-16-{kind}"), &command.encode().unwrap());
     }

@@ -14,7 +14,11 @@ fn wrap(id: KeyId, version: u32) -> WrappedKey {
 impl Played {
     /// Cluster that serves volume 0, encrypted, from two of three nodes.
     fn with_key() -> (Self, KeyId) {
-        let mut played = Self::of_level(FeatureLevel::SECURITY, 3);
+        Self::with_key_at(FeatureLevel::FLOOR)
+    }
+
+    fn with_key_at(level: FeatureLevel) -> (Self, KeyId) {
+        let mut played = Self::of_level(level, 3);
         played.create(0, encrypted(2)).unwrap();
         let id = played.volume().key.unwrap();
         assert!(
@@ -71,21 +75,6 @@ impl Played {
 }
 
 #[test]
-fn encryption_needs_its_feature_level() {
-    let command = Command::new(
-        Timestamp(1),
-        None,
-        Played::with_key()
-            .0
-            .log
-            .into_iter()
-            .find_map(|command| matches!(command.body, Body::CreateVolume(_)).then_some(command.body))
-            .unwrap(),
-    );
-    assert_eq!(command.level, FeatureLevel::SECURITY);
-}
-
-#[test]
 fn snapshots_and_clones_share_the_key_and_must_say_so() {
     let (mut played, id) = Played::with_key();
     let source = Some(played.snapshot_volume());
@@ -111,7 +100,7 @@ fn only_the_next_wrap_of_the_same_key_is_taken() {
 
 #[test]
 fn the_old_wrapping_key_stays_until_every_copy_has_the_new_wrap() {
-    let (mut played, id) = Played::with_key();
+    let (mut played, id) = Played::with_key_at(FeatureLevel(12));
     let snapshot = played.snapshot_volume();
     played.down.insert(1);
     played.rotate(id, 2);

@@ -14,14 +14,14 @@ fn without_links(line: &str) -> String {
 #[test]
 fn the_manual_has_the_table_of_levels() {
     let newest = FeatureLevel::SUPPORTED;
-    let rows = (1..=newest.0)
+    let rows = (FeatureLevel::FLOOR.0..=newest.0)
         .map(FeatureLevel)
         .map(|level| format!("| {level} | {} | {} |", level.node_protocol(), level.features().join("; ")));
     let written = PAGE.lines().filter(|line| line.starts_with('|')).skip(2).map(without_links);
     assert_eq!(Vec::from_iter(written), Vec::from_iter(rows));
     for words in [
         format!("raise-level {newest}\n"),
-        format!("levels 1 to {newest}, and speaks versions 1 to {} ", newest.node_protocol()),
+        format!("levels 20 to {newest}, and speaks versions 17 to {} ", newest.node_protocol()),
     ] {
         assert!(PAGE.contains(&words), "the page lacks {words:?}");
     }
@@ -29,15 +29,14 @@ fn the_manual_has_the_table_of_levels() {
 
 #[test]
 fn released_levels_keep_their_node_protocols() {
-    let protocols = Vec::from_iter((0..=20).map(|level| FeatureLevel(level).node_protocol()));
-    assert_eq!(protocols, [1, 1, 2, 2, 3, 4, 5, 6, 7, 8, 9, 9, 10, 11, 11, 12, 13, 14, 15, 16, 17]);
+    assert_eq!([1, 20].map(|level| FeatureLevel(level).node_protocol()), [17, 17]);
     assert_eq!(FeatureLevel(u32::MAX).node_protocol(), FeatureLevel::SUPPORTED.node_protocol());
 }
 
 #[test]
 fn golden_level_20_stays_readable() {
     // The cluster has no node, so that the features of the level do not change these files.
-    let mut state = State::at_level(FeatureLevel::CONTROLLERS);
+    let mut state = State::at_level(FeatureLevel(19));
     let found = Command::new(Timestamp(1), None, Body::Bootstrap { cluster: ClusterId::from_random(1) });
     let raise = Command::new(Timestamp(1), None, Body::SetFeatureLevel { level: FeatureLevel::RELEASE_0_3 });
     state.apply(Revision(1), &found).result.unwrap();

@@ -18,7 +18,7 @@ fn to(limits: IoLimits) -> VolumeChange {
 
 #[test]
 fn nothing_about_limits_is_stored_below_their_level() {
-    let mut played = Played::of_level(FeatureLevel::CHECKSUMS, 2);
+    let mut played = Played::of_level(FeatureLevel(16), 2);
     played.create(0, replicated(2)).unwrap();
     played.change(to(IoLimits::default())).unwrap();
     for limits in [all(), IoLimits::new([0; 6], 1)] {
@@ -31,7 +31,7 @@ fn nothing_about_limits_is_stored_below_their_level() {
 
 #[test]
 fn every_replica_gets_the_limits_and_no_snapshot_does() {
-    let mut played = Played::of_level(FeatureLevel::LIMITS, 2);
+    let mut played = Played::of_level(FeatureLevel::FLOOR, 2);
     played.create(0, limited(all())).unwrap();
     played.take(0, 0, 0);
     for limits in [all(), IoLimits { iops: 0, ..all() }, IoLimits::default()] {
@@ -48,7 +48,7 @@ fn every_replica_gets_the_limits_and_no_snapshot_does() {
 
 #[test]
 fn limits_out_of_range_are_refused() {
-    let mut played = Played::of_level(FeatureLevel::LIMITS, 2);
+    let mut played = Played::of_level(FeatureLevel::FLOOR, 2);
     played.create(0, limited(all())).unwrap();
     for (limits, words) in [
         (IoLimits { read_iops: 1, ..all() }, "IOPS must be"),
@@ -63,10 +63,13 @@ fn limits_out_of_range_are_refused() {
 
 #[test]
 fn golden_limits_stay_readable() {
-    let mut played = Played::of_level(FeatureLevel::LIMITS, 2);
+    let mut played = Played::of_level(FeatureLevel(17), 2);
     played.create(0, limited(all())).unwrap();
     played.change(to(IoLimits { iops: 0, ..all() })).unwrap();
-    let mut commands = played.log.iter().filter(|command| command.level == FeatureLevel::LIMITS);
+    let mut commands = played
+        .log
+        .iter()
+        .filter(|command| matches!(command.body, Body::CreateVolume(_) | Body::UpdateVolume { .. }));
     for kind in ["create", "change"] {
         check_golden(&format!("command-17-{kind}"), &commands.next().unwrap().encode().unwrap());
     }

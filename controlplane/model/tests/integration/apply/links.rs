@@ -5,18 +5,14 @@ use basalt_model::Mutation;
 use super::played::*;
 use super::*;
 
-/// Cluster at level 11 with three nodes, and so many volumes of three replicas.
-fn before_the_upgrade(volumes: u8) -> Played {
-    let mut played = Played::of_level(FeatureLevel::MAINTENANCE, 3);
+/// Cluster with three nodes, and so many volumes of three replicas.
+fn with_volumes(level: FeatureLevel, volumes: u8) -> Played {
+    let mut played = Played::of_level(level, 3);
     (0..volumes).for_each(|n| played.create(n, VolumeSpec { thin: true, ..replicated(3) }).unwrap());
     played
 }
 
 impl Played {
-    fn raise_level(&mut self) {
-        self.apply(Body::SetFeatureLevel { level: FeatureLevel::SECURITY }).unwrap();
-    }
-
     /// Keys of the replicas on node 0 that have this flag.
     fn keys(&self, authenticated: bool) -> Vec<LinkKey> {
         let orders = self.state.desired(&node(0)).unwrap().volumes.into_iter();
@@ -46,12 +42,13 @@ fn keys_of_a_new_cluster_are_authenticated_from_the_start() {
 
 #[test]
 fn a_volume_and_its_snapshot_get_new_keys_with_the_level_and_only_once() {
-    let mut played = before_the_upgrade(1);
+    let mut played = with_volumes(FeatureLevel(12), 1);
     played.take(0, 0, 0);
     played.tick(3);
+    played.state = State::decode(&as_level_11(&played.state)).unwrap();
     let (former, before) = (played.keys(false), played.volume().clone());
     assert_eq!((former.len(), played.keys(true)), (2, vec![]));
-    played.raise_level();
+    played.apply(Body::SetFeatureLevel { level: FeatureLevel(12) }).unwrap();
     played.tick(1);
     let keys = played.keys(true);
     assert!(keys.len() == 2 && keys.iter().all(|key| !former.contains(key)));
@@ -71,41 +68,76 @@ fn a_volume_and_its_snapshot_get_new_keys_with_the_level_and_only_once() {
 
 #[test]
 fn takeovers_are_paced_and_a_new_leader_goes_on() {
-    let mut played = before_the_upgrade(40);
-    played.raise_level();
+    let mut played = with_volumes(FeatureLevel::FLOOR, 40);
+    let former = played.keys(true);
+    let replaced = |played: &Played| played.keys(true).iter().filter(|key| !former.contains(key)).count();
+    played.ask(Mutation::RotateLinkKeys { name: None }).unwrap();
+    assert_eq!(replaced(&played), 16);
     played.tick(1);
-    assert_eq!(played.keys(true).len(), 16);
-    played.tick(1);
-    assert_eq!(played.keys(true).len(), 32);
+    assert_eq!(replaced(&played), 32);
     played.change_leader();
     played.tick(1);
-    assert_eq!(played.keys(false), []);
+    assert_eq!(replaced(&played), 40);
+}
+
+/// Raises a stored state of level 11 to the floor. Node 1 serves its volume, which has no key. Node 0 has the
+/// other in-sync replica and is not heard yet. Node 2 has a stale replica and is lost.
+fn raised_from_level_11() -> Played {
+    let mut played = Played::of_level(FeatureLevel::FLOOR, 0);
+    played.state = State::decode(include_bytes!("../../golden/state-11-rebalance")).unwrap();
+    played.blocks = &[512; 4];
+    played.down.insert(2);
+    played.unheard.insert(0);
+    played.apply(Body::SetFeatureLevel { level: FeatureLevel::FLOOR }).unwrap();
+    played.change_leader();
+    played
 }
 
 #[test]
-fn a_rekey_waits_for_an_in_sync_replica_that_would_not_hear_of_it_and_not_for_a_stale_one() {
-    let mut played = before_the_upgrade(1);
-    played.unheard.insert(2);
-    played.raise_level();
-    played.tick(3);
-    assert_eq!((played.keys(true), played.members()), (vec![], vec![0, 1, 2]));
-    played.lose(2);
+fn an_old_volume_gets_its_key_without_a_link_and_keeps_its_replicas() {
+    let mut played = raised_from_level_11();
+    let (former, before) = (played.keys(false), played.volume().clone());
+    // A mirror without links asks to drop the other replica.
+    played.reaches = Box::new(|from, to| from == to);
+    played.deviate(|_, seen| seen.replica.iter_mut().for_each(|replica| replica.silent_target = None));
+    played.tick(60);
+    assert_eq!(
+        (played.keys(true), played.members(), played.volume().epoch),
+        (vec![], vec![0, 1], before.epoch)
+    );
+
+    // A daemon of this release starts no mirror without a key.
+    played.reaches = Box::new(|_, _| true);
+    played.deviate(|_, seen| seen.replica.iter_mut().for_each(|replica| replica.mirror = None));
+    played.unheard.clear();
     played.tick(1);
-    assert_eq!((played.keys(false), played.members()), (vec![], vec![0, 1]));
+    assert!(played.keys(false).is_empty() && played.keys(true) != former);
+    assert!(played.volume().epoch > before.epoch);
+    played.deviate(|_, _| {});
+    assert_eq!((played.cause(), played.target(), played.members()), ("Rekeyed", Some(1), vec![0, 1]));
+    assert_eq!(played.replication().set_version, before.replication.unwrap().set_version);
 }
 
 #[test]
-fn a_key_that_a_snapshot_takes_from_its_volume_stays_clear_text_although_the_level_has_risen() {
-    let mut played = Played::of_level(FeatureLevel::MAINTENANCE, 3);
+fn an_old_volume_waits_for_its_key_only_until_a_silent_node_is_lost() {
+    let mut played = raised_from_level_11();
+    played.lose(0);
+    played.tick(1);
+    assert_eq!((played.keys(false), played.members()), (vec![], vec![1]));
+}
+
+#[test]
+fn a_key_that_was_sent_in_clear_text_stays_marked_when_a_command_copies_it() {
+    let mut played = Played::of(3);
     played.create(0, replicated(1)).unwrap();
     played.take(0, 0, 0);
     let (mut state, first) = (played.state.clone(), played.log.len());
     played.count(3).unwrap();
     let takes_key = |command: &Command| format!("{command:?}").contains("Replicate(");
     let last = played.log.iter().rposition(takes_key).unwrap();
-    let raise = Command::new(Timestamp(1), None, Body::SetFeatureLevel { level: FeatureLevel::SECURITY });
-    for command in played.log[first..last].iter().chain([&raise, &played.log[last]]) {
-        state.apply(Revision(state.revision().0 + 1), command).result.unwrap();
+    for command in &played.log[first..=last] {
+        let command = Command::decode(without_link_keys(command.encode().unwrap()).as_bytes()).unwrap();
+        state.apply(Revision(state.revision().0 + 1), &command).result.unwrap();
     }
     played.state = state;
     assert_eq!((played.keys(false).len(), played.keys(true)), (2, vec![]));
@@ -113,13 +145,11 @@ fn a_key_that_a_snapshot_takes_from_its_volume_stays_clear_text_although_the_lev
 
 #[test]
 fn a_rotation_replaces_the_keys_of_a_volume_and_its_snapshot_or_of_all() {
-    let mut played = Played::of_level(FeatureLevel::LOGINS, 3);
-    (0..2).for_each(|n| played.create(n, VolumeSpec { thin: true, ..replicated(3) }).unwrap());
+    let mut played = with_volumes(FeatureLevel(13), 2);
     played.take(0, 0, 0);
     played.tick(3);
     let rotate = |played: &mut Played, name| played.ask(Mutation::RotateLinkKeys { name });
-    assert!(matches!(rotate(&mut played, None), Err(Refusal::FeatureLevel { .. })));
-    played.apply(Body::SetFeatureLevel { level: FeatureLevel::LINK_ROTATION }).unwrap();
+    played.apply(Body::SetFeatureLevel { level: FeatureLevel(14) }).unwrap();
     assert!(rotate(&mut played, Some(name(9))).is_err());
     for (name, kept) in [(Some(name(0)), 1), (None, 0)] {
         let (former, epoch) = (played.keys(true), played.volume().epoch);

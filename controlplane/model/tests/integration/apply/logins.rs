@@ -46,7 +46,7 @@ impl Played {
 
 #[test]
 fn a_login_by_chap_waits_for_its_feature_level() {
-    for (level, is_taken) in [(FeatureLevel::EXPENDABLE, false), (FeatureLevel::PROTECTED_PODS, true)] {
+    for (level, is_taken) in [(FeatureLevel::RELEASE_0_3, false), (FeatureLevel::PROTECTED_PODS, true)] {
         let (mut played, chap) = (Played::with_volume_at(level), Login { proof: Proof::Chap, ..login() });
         let answer = played.attach_with(&[7], |change| change.logins = [(HOST.into(), chap)].into());
         assert_eq!(answer.is_ok(), is_taken, "{answer:?}");
@@ -77,7 +77,7 @@ fn golden_level_21_stays_readable() {
 
 #[test]
 fn a_login_ends_with_its_attachment_and_a_secret_when_it_is_removed() {
-    let mut played = Played::with_volume_at(FeatureLevel::LOGINS);
+    let mut played = Played::with_volume_at(FeatureLevel(13));
     played.attach_with_proofs().unwrap();
     let command = played.log.iter().rfind(|command| matches!(command.body, Body::SetAttachments { .. }));
     check_golden("command-13-logins", &command.unwrap().encode().unwrap());
@@ -102,7 +102,7 @@ fn the_next_owner_of_a_volume_inherits_no_host() {
         Mutation::ReleaseVolume { name: name(0), uid: None },
         Mutation::DeleteVolume { name: name(0), uid: None, retention: None },
     ] {
-        let mut played = Played::with_volume_at(FeatureLevel::LOGINS);
+        let mut played = Played::with_volume_at(FeatureLevel::FLOOR);
         played.attach_with(&[], |change| change.secrets = [("db".into(), secret("nqn.db"))].into()).unwrap();
         let adopt = Some(played.state.volume_named(&name(0)).unwrap().id);
         played.ask(ending).unwrap();
@@ -115,11 +115,12 @@ fn the_next_owner_of_a_volume_inherits_no_host() {
 }
 
 #[test]
-fn only_a_socket_that_opens_at_level_13_gets_a_key() {
-    let mut played = Played::with_volume_at(FeatureLevel::SECURITY);
-    assert!(matches!(played.attach_with_proofs(), Err(Refusal::FeatureLevel { .. })));
-    played.attach_with(&[1], |_| ()).unwrap();
-    played.apply(Body::SetFeatureLevel { level: FeatureLevel::LOGINS }).unwrap();
+fn only_a_socket_that_opens_gets_a_key() {
+    let mut played = Played::with_volume_at(FeatureLevel::FLOOR);
+    // An old release has opened this socket without a key.
+    let change = attachments::change(played.attachments().version, &[1]);
+    played.apply(Body::SetAttachments { name: name(0), uid: None, change }).unwrap();
+    played.pass(0);
     let key_of = |played: &Played, n| played.state.desired(&node(n)).unwrap().sockets[0].key;
     played.attach_with(&[1, 2], |_| ()).unwrap();
     let key = key_of(&played, 2).unwrap();
@@ -133,7 +134,7 @@ fn only_a_socket_that_opens_at_level_13_gets_a_key() {
 #[test]
 fn the_key_of_a_socket_rotates_in_steps_that_either_node_may_hear_first() {
     const DAY: u64 = 24 * 3_600_000;
-    let mut played = Played::with_volume_at(FeatureLevel::LOGINS);
+    let mut played = Played::with_volume_at(FeatureLevel::FLOOR);
     played.attach_with(&[2], |_| ()).unwrap();
     played.tick(1);
     let (mut random, version) = (basalt_clock::SeededRandom::new(1), played.attachments().version);
@@ -170,7 +171,7 @@ fn the_key_of_a_socket_rotates_in_steps_that_either_node_may_hear_first() {
 
 #[test]
 fn proofs_that_no_target_could_use_are_refused() {
-    let mut played = Played::with_volume_at(FeatureLevel::LOGINS);
+    let mut played = Played::with_volume_at(FeatureLevel::FLOOR);
     played.attach_with_proofs().unwrap();
     let edits: [fn(&mut AttachmentChange); 4] = [
         |change| drop(change.secrets.insert("twin".into(), secret("nqn.db"))),

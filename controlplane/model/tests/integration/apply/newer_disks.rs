@@ -47,7 +47,7 @@ fn grown(played: &mut Played, mib: u64) {
 
 #[test]
 fn an_only_copy_gets_a_generation_that_its_node_takes_and_keeps_its_size() {
-    let mut played = closed(FeatureLevel::NEWER_DISKS);
+    let mut played = closed(FeatureLevel::RELEASE_0_3);
     let copy = played.state.clone();
     [9, 10].into_iter().for_each(|mib| grown(&mut played, mib));
     let stored = played.stored();
@@ -61,12 +61,11 @@ fn an_only_copy_gets_a_generation_that_its_node_takes_and_keeps_its_size() {
 }
 
 #[test]
-fn nothing_is_stored_or_learnt_below_level_20() {
-    let mut played = closed(FeatureLevel::CONTROLLERS);
+fn nothing_is_learnt_below_level_20() {
+    let mut played = closed(FeatureLevel(19));
     let copy = played.state.clone();
     grown(&mut played, 9);
     let stored = played.stored();
-    assert_eq!(stored.1.provenance, None);
     played.restore(copy);
     played.learn(stored);
     assert_eq!((played.volume().generation, played.volume().size), (1, Bytes(8 << 20)));
@@ -74,7 +73,7 @@ fn nothing_is_stored_or_learnt_below_level_20() {
 
 #[test]
 fn a_volume_that_has_left_the_trash_gets_its_name_and_owner_back() {
-    let mut played = closed(FeatureLevel::NEWER_DISKS);
+    let mut played = closed(FeatureLevel::RELEASE_0_3);
     let Volume { id, uid, spec, .. } = played.volume().clone();
     played.ask(Mutation::DeleteVolume { name: name(0), uid, retention: None }).unwrap();
     let (copy, uid) = (played.state.clone(), Some("second".parse().unwrap()));
@@ -90,7 +89,7 @@ fn a_volume_that_has_left_the_trash_gets_its_name_and_owner_back() {
 fn a_volume_that_another_owner_has_adopted_is_closed_to_the_hosts_of_the_first() {
     // A list that is too long for the provenance waits for the operator.
     for (count, is_learnt) in [(1, true), (AllowedHosts::MAX, false)] {
-        let mut played = Played::of_level(FeatureLevel::NEWER_DISKS, 1);
+        let mut played = Played::of_level(FeatureLevel::RELEASE_0_3, 1);
         let allowed_hosts = AllowedHosts(["*".parse().unwrap()].into());
         played.create(0, VolumeSpec { allowed_hosts, ..volume_spec(8) }).unwrap();
         let (copy, Volume { id, uid, .. }) = (played.state.clone(), played.volume().clone());
@@ -114,7 +113,7 @@ fn a_volume_that_another_owner_has_adopted_is_closed_to_the_hosts_of_the_first()
 
 #[test]
 fn a_forgotten_undo_is_repeated_and_the_discarded_content_is_only_released() {
-    let mut played = closed(FeatureLevel::NEWER_DISKS);
+    let mut played = closed(FeatureLevel::RELEASE_0_3);
     played
         .ask(Mutation::CreateSnapshot { name: snapshot_name(1), uid: None, volume: name(0), adopt: None })
         .unwrap();

@@ -15,6 +15,8 @@ type PoolQuirk = Box<dyn Fn(u8, &basalt_desired::DesiredPool, &mut PoolObserved)
 
 pub(super) struct Played {
     pub(super) state: State,
+    /// True if a new volume gets checksums only on request, as below level 16.
+    without_checksums: bool,
     /// Nodes whose daemons are dead.
     pub(super) down: BTreeSet<u8>,
     /// Nodes whose daemons work, and are not responsive to the scheduler.
@@ -62,9 +64,11 @@ pub(super) fn missing() -> VolumeHealth {
 }
 
 impl Played {
+    /// Cluster at the floor whose volumes have no checksums.
     pub(super) fn new(nodes: u8) -> Self {
         let mut played = Self {
-            state: State::at_level(FeatureLevel::REPLICATION),
+            state: State::at_level(FeatureLevel::FLOOR),
+            without_checksums: true,
             down: BTreeSet::new(),
             unheard: BTreeSet::new(),
             slow: false,
@@ -94,7 +98,9 @@ impl Played {
     }
 
     pub(super) fn at_level(level: FeatureLevel, blocks: &'static [u32]) -> Self {
-        let mut played = Self { blocks, state: State::at_level(level), ..Self::new(0) };
+        let (state, without_checksums) = (State::at_level(level), level < FeatureLevel(16));
+        let mut played =
+            Self { blocks, state, without_checksums, scheduler: Scheduler::default(), ..Self::new(0) };
         played.apply(Body::Bootstrap { cluster: ClusterId::from_random(1) }).unwrap();
         (0..).zip(blocks).for_each(|(n, _)| played.add_node(n, ""));
         played
@@ -124,7 +130,12 @@ impl Played {
     }
 
     /// Applies a mutation, and lets everything happen that needs no time.
-    pub(super) fn ask(&mut self, mutation: Mutation) -> Result<(), Refusal> {
+    pub(super) fn ask(&mut self, mut mutation: Mutation) -> Result<(), Refusal> {
+        if let Mutation::CreateVolume { adopt: None, spec, .. } = &mut mutation
+            && self.without_checksums
+        {
+            spec.checksums = spec.checksums.or(Some(false));
+        }
         let me = Member {
             id: MemberId::new(1).unwrap(),
             disk: None,
@@ -249,7 +260,7 @@ impl Played {
                 TrashObserved { generation: order.generation.0, purged: false, reclaimable: Bytes(1) },
             );
         }
-        if let Some(news) = self.state.news(&said) {
+        if let Some(news) = self.state.report_to_propose(said) {
             self.apply(Body::ReportNode(news)).unwrap();
         }
         for order in &desired.tombstones {

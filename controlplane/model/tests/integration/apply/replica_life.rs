@@ -164,7 +164,7 @@ fn only_the_pools_of_members_need_room_for_growth_and_snapshots() {
 
 #[test]
 fn a_member_in_a_read_only_pool_needs_room_for_growth_and_snapshots() {
-    let (new, old) = (FeatureLevel::SPACE_USE, FeatureLevel(19));
+    let (new, old) = (FeatureLevel::RELEASE_0_3, FeatureLevel(19));
     for (level, filler, refused) in [(new, 988, true), (new, 8, false), (old, 988, false)] {
         let larger = VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() };
         for mutation in [
@@ -242,19 +242,7 @@ fn a_released_volume_gets_a_mirror_only_to_replace_a_replica() {
 #[test]
 fn a_log_of_level_7_replays_to_its_state() {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/log-7");
-    if is_to_be_written(&path) {
-        let mut played = Played::serving(3, 1);
-        played.count(2).unwrap();
-        take_snapshot(&mut played);
-        played.lose(0);
-        played.pass(600);
-        played.create(1, replicated(2)).unwrap();
-        played.drain(1, Drain::Pool(pool()), true);
-        delete(&mut played, None);
-        let lines: Vec<_> = played.log.iter().map(|command| command.encode().unwrap()).collect();
-        std::fs::write(&path, lines.join(&b'\n')).unwrap();
-    }
-    let mut state = State::at_level(FeatureLevel::REPLICATION);
+    let mut state = State::at_level(FeatureLevel(7));
     for (line, revision) in std::fs::read(path).unwrap().split(|byte| *byte == b'\n').zip(1..) {
         state.apply(Revision(revision), &Command::decode(line).unwrap()).result.unwrap();
     }

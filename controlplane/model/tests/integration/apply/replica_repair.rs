@@ -47,11 +47,6 @@ fn impossible_requests_are_refused_with_a_remedy() {
             .to_string()
             .contains("single replica")
     );
-    played.state = State::at_level(FeatureLevel::ATTACHMENTS);
-    played.log.clear();
-    assert!(matches!(played.create(1, replicated(2)), Err(Refusal::FeatureLevel { .. })));
-    assert!(matches!(played.count(2), Err(Refusal::FeatureLevel { .. })));
-    assert!(played.log.is_empty(), "older members would misread these commands");
 }
 
 #[test]
@@ -300,7 +295,7 @@ proptest! {
         for copies in played.state.snapshots().values().map(|snapshot| snapshot.replication.as_ref().unwrap()) {
             prop_assert_eq!((nodes_of(copies.members()), copies.replicas.len()), (played.members(), 3));
         }
-        let mut replayed = State::at_level(FeatureLevel::REPLICATION);
+        let mut replayed = State::at_level(FeatureLevel::FLOOR);
         let mut sent = BTreeMap::new();
         for (command, revision) in played.log.iter().zip(1..) {
             replayed.apply(Revision(revision), command);

@@ -208,17 +208,16 @@ fn relief_gives_up_no_zone() {
 }
 
 #[test]
-fn the_progress_of_a_snapshot_copy_is_kept_from_its_level_on() {
-    for (mut played, words) in [(Played::of(2), "n1 (40%)"), (Played::new(2), "n1 (queued)")] {
-        played.thin(0, 0, 100, 100);
-        played.take(0, 100, 100);
-        played.slow = true;
-        played.deviate(|_, seen| seen.replica.iter_mut().for_each(|copy| copy.copied_percent = Some(40)));
-        played.count(2).unwrap();
-        played.pass(1);
-        let snapshot = played.state.snapshot_named(&snapshot_name(0)).unwrap();
-        assert_eq!(snapshot.copy_progress(), Some(format!("being copied to {words}")));
-    }
+fn the_progress_of_a_snapshot_copy_is_kept() {
+    let mut played = Played::of(2);
+    played.thin(0, 0, 100, 100);
+    played.take(0, 100, 100);
+    played.slow = true;
+    played.deviate(|_, seen| seen.replica.iter_mut().for_each(|copy| copy.copied_percent = Some(40)));
+    played.count(2).unwrap();
+    played.pass(1);
+    let snapshot = played.state.snapshot_named(&snapshot_name(0)).unwrap();
+    assert_eq!(snapshot.copy_progress().as_deref(), Some("being copied to n1 (40%)"));
 }
 
 #[test]

@@ -31,7 +31,11 @@ fn keep(state: &mut State, wish: KeepReservation) -> Vec<u8> {
 
 /// A node that serves volume 1, and the epoch at which it does.
 fn serving() -> (State, Epoch) {
-    let mut state = ready_at(FeatureLevel::RESERVATIONS);
+    serving_at(FeatureLevel::FLOOR)
+}
+
+fn serving_at(level: FeatureLevel) -> (State, Epoch) {
+    let mut state = ready_at(level);
     apply(&mut state, create(1, 1, 1, 1, 10, false));
     let epoch = state.volumes()[&VolumeId::from_random(1)].epoch;
     (state, epoch)
@@ -93,25 +97,10 @@ fn reservations_end_when_a_volume_that_was_put_aside_is_adopted() {
     assert_eq!(keep(&mut state, wish(epoch, life, 1, b"new")), b"new");
 }
 
-#[test]
-fn nothing_is_kept_below_the_level_and_nodes_learn_when_it_is_raised() {
-    let mut state = ready_at(FeatureLevel(4));
-    apply(&mut state, create(1, 1, 1, 1, 10, false));
-    let epoch = state.volumes()[&VolumeId::from_random(1)].epoch;
-    let refused = apply(&mut state, Body::KeepReservation(wish(epoch, 0, 1, b"early"))).result;
-    assert!(matches!(refused, Err(Refusal::FeatureLevel { .. })), "{refused:?}");
-    assert_eq!(state.desired(&node(1)).unwrap().reservations, None);
-    let before = state.nodes()[&node(1)].desired;
-    let level = FeatureLevel::RESERVATIONS;
-    assert!(apply(&mut state, Body::SetFeatureLevel { level }).result.is_ok());
-    let desired = state.desired(&node(1)).unwrap();
-    assert!(desired.revision.index > before.0 && desired.reservations.is_some());
-}
-
 /// The bytes of level 5. A later version must still read them, and read the same from them.
 #[test]
 fn golden_reservations_stay_readable() {
-    let (mut state, epoch) = serving();
+    let (mut state, epoch) = serving_at(FeatureLevel(5));
     let command = Command::new(Timestamp(5), None, Body::KeepReservation(wish(epoch, 0, 1, b"BSLTRESV")));
     state.apply(Revision(30), &command);
     check_golden("command-5-reservation", &command.encode().unwrap());

@@ -10,7 +10,11 @@ fn to() -> RevertAction {
 
 /// Cluster with volume 0 and its snapshot.
 fn with_snapshot(spec: VolumeSpec) -> Played {
-    let mut played = Played::at_level(FeatureLevel::BACKUPS, &[512; 3]);
+    with_snapshot_at(FeatureLevel::FLOOR, spec)
+}
+
+fn with_snapshot_at(level: FeatureLevel, spec: VolumeSpec) -> Played {
+    let mut played = Played::at_level(level, &[512; 3]);
     played.pass(10);
     played.create(0, spec).unwrap();
     if let Some(id) = played.volume().key {
@@ -53,7 +57,7 @@ fn every_kind_of_volume_is_reverted_and_comes_back_at_its_present_size() {
 
 #[test]
 fn a_command_takes_effect_once_and_keeps_its_stored_form() {
-    let mut played = with_snapshot(replicated(1));
+    let mut played = with_snapshot_at(FeatureLevel(18), replicated(1));
     act(&mut played, to()).unwrap();
     let command = played.log.iter().find(|it| matches!(it.body, Body::RevertVolume(_))).unwrap().clone();
     check_golden("command-18-revert", &command.encode().unwrap());

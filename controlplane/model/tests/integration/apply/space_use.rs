@@ -47,18 +47,18 @@ impl Played {
 }
 
 #[test]
-fn nothing_new_is_stored_or_desired_below_level_20() {
-    let mut played = Played::of_level(FeatureLevel::CONTROLLERS, 1);
+fn no_space_is_stored_below_the_floor_and_nodes_learn_of_the_raise() {
+    let mut played = Played::of_level(FeatureLevel(19), 1);
     played.thin(0, 0, 100, 50);
-    let (volume, base) = (played.volume().id, played.take_for(1, true).unwrap());
+    let volume = played.volume().id;
+    played.take_for(1, true).unwrap();
     played.measure(0, volume, 50, 0);
-    assert!(matches!(played.apply(Body::MarkExpendable { id: base }), Err(Refusal::FeatureLevel { .. })));
     let stored = String::from_utf8(played.state.encode().unwrap()).unwrap();
     assert!(!stored.contains("\"space\"") && !stored.contains("expendable"), "{stored}");
     let before = played.state.desired(&node(0)).unwrap();
-    assert!(!before.allocate_by_chunk && before.volumes.iter().all(|it| !it.in_backup));
+    assert!(before.volumes.iter().all(|it| !it.in_backup));
 
-    played.ask(Mutation::SetFeatureLevel { level: FeatureLevel::CHUNKS }).unwrap();
+    played.ask(Mutation::SetFeatureLevel { level: FeatureLevel::RELEASE_0_3 }).unwrap();
     let after = played.state.desired(&node(0)).unwrap();
     assert!(after.allocate_by_chunk && after.revision > before.revision);
 }
@@ -251,7 +251,7 @@ fn a_snapshot_of_a_thick_volume_returns_only_if_its_reservation_fits() {
 
 #[test]
 fn golden_space_stays_readable() {
-    let mut played = Played::of_level(FeatureLevel::SPACE_USE, 1);
+    let mut played = Played::of_level(FeatureLevel::RELEASE_0_3, 1);
     played.thin(0, 0, 100, 50);
     let base = played.take_base(1);
     played.measure(0, base, 3, 2);

@@ -1,13 +1,11 @@
-//! Sockets, RDMA, iSCSI and user-space disks: orders, reports and their feature level.
+//! Sockets, RDMA, iSCSI and user-space disks: orders and reports.
 
 use super::played::{Played, number, replicated};
 use super::*;
 
 /// Three nodes that serve volume 0 from node 0 on.
 fn serving(replicas: u8) -> Played {
-    let mut played = Played::serving(3, replicas);
-    played.apply(Body::SetFeatureLevel { level: FeatureLevel::TRANSPORTS }).unwrap();
-    played
+    Played::serving(3, replicas)
 }
 
 fn volume(played: &Played) -> &Volume {
@@ -53,7 +51,7 @@ fn listening() -> SocketObserved {
     SocketObserved { path: Some("/run/v.sock".into()), connected: true, problem: None }
 }
 
-/// Settings of a node that need level 8.
+/// Settings of a node that level 8 has brought.
 const SETTINGS: [fn(&mut NodeSpec); 4] = [
     |spec| spec.unsafe_no_iommu = true,
     |spec| spec.listeners.push(Listener { transport: Transport::Rdma, bind: rdma(), advertise: rdma() }),
@@ -151,15 +149,9 @@ fn a_node_keeps_a_tcp_listener() {
 }
 
 #[test]
-fn level_7_takes_and_keeps_nothing_that_its_members_do_not_know() {
-    let mut played = Played::serving(2, 2);
-    let socket = Mutation::SetAttachments { name: name(0), uid: None, change: attachments::change(0, &[1]) };
-    for mutation in SETTINGS.map(put).into_iter().chain([socket]) {
-        assert_eq!(
-            played.ask(mutation),
-            Err(Refusal::FeatureLevel { needed: FeatureLevel(8), level: FeatureLevel(7) })
-        );
-    }
+fn level_7_stores_no_field_that_its_members_did_not_know() {
+    let mut played = Played::of_level(FeatureLevel(7), 2);
+    played.create(0, replicated(2)).unwrap();
     played.deviate(|_, seen| {
         let replica = seen.replica.as_mut().unwrap();
         (replica.write_through, replica.silent_hosts) = (true, ["nqn.host".into()].into());
@@ -174,7 +166,7 @@ fn level_7_takes_and_keeps_nothing_that_its_members_do_not_know() {
 
 #[test]
 fn a_state_of_level_8_stays_readable() {
-    let mut state = ready_at(FeatureLevel::TRANSPORTS);
+    let mut state = ready_at(FeatureLevel(8));
     let mut spec = node_spec(false);
     SETTINGS.iter().for_each(|set| set(&mut spec));
     let said = report_of(1, |seen| {
@@ -212,12 +204,8 @@ fn by_iscsi(iscsi: bool) -> VolumeChange {
 }
 
 #[test]
-fn iscsi_needs_level_9_and_is_ordered_at_every_replica() {
+fn iscsi_is_ordered_at_every_replica() {
     let mut played = serving(2);
-    let too_early = Err(Refusal::FeatureLevel { needed: FeatureLevel(9), level: FeatureLevel(8) });
-    assert_eq!(played.ask(put(portal)), too_early);
-    assert_eq!(played.change(by_iscsi(true)), too_early);
-    played.apply(Body::SetFeatureLevel { level: FeatureLevel::ISCSI }).unwrap();
     for iscsi in [true, false] {
         let orders = sent(&mut played, 1, |played| played.change(by_iscsi(iscsi)).unwrap());
         assert_eq!(orders.volumes[0].policy.iscsi, iscsi);
@@ -231,7 +219,6 @@ fn iscsi_needs_level_9_and_is_ordered_at_every_replica() {
 
 fn with_portals(nodes: u8, portals: [u8; 2]) -> Played {
     let mut played = Played::new(nodes);
-    played.apply(Body::SetFeatureLevel { level: FeatureLevel::ISCSI }).unwrap();
     for n in portals {
         let mut spec = node_spec(false);
         portal(&mut spec);
@@ -287,7 +274,7 @@ fn copies_of_an_iscsi_volume_go_to_nodes_with_portals_first() {
 
 #[test]
 fn a_state_of_level_9_stays_readable() {
-    let mut state = ready_at(FeatureLevel::ISCSI);
+    let mut state = ready_at(FeatureLevel(9));
     let mut spec = node_spec(false);
     portal(&mut spec);
     let address = spec.listeners[1].advertise;
@@ -313,7 +300,7 @@ fn a_state_of_level_9_stays_readable() {
 
 #[test]
 fn a_socket_learns_the_limits_of_its_volume() {
-    let mut played = Played::of_level(FeatureLevel::LIMITS, 3);
+    let mut played = Played::of(3);
     played.create(0, replicated(1)).unwrap();
     ask_sockets(&mut played, &[2]);
     let limits = IoLimits { iops: 500, ..IoLimits::default() };
@@ -327,7 +314,7 @@ fn speaking(protocol: SocketProtocol) -> VolumeChange {
 
 #[test]
 fn no_protocol_of_sockets_is_stored_below_its_level() {
-    let mut played = Played::of_level(FeatureLevel::BACKUPS, 1);
+    let mut played = Played::of_level(FeatureLevel(18), 1);
     played.create(0, replicated(1)).unwrap();
     played.change(speaking(SocketProtocol::VhostBlk)).unwrap();
     for change in [SocketProtocol::VhostScsi, SocketProtocol::VfioUser].map(speaking) {
@@ -339,13 +326,16 @@ fn no_protocol_of_sockets_is_stored_below_its_level() {
 
 #[test]
 fn golden_protocols_reach_a_socket_and_stay_readable() {
-    let mut played = Played::of_level(FeatureLevel::CONTROLLERS, 3);
+    let mut played = Played::of_level(FeatureLevel(19), 3);
     played.create(0, replicated(1).merged(speaking(SocketProtocol::VhostScsi))).unwrap();
     let desired = sent(&mut played, 2, |played| ask_sockets(played, &[2]));
     assert_eq!(desired.sockets[0].protocol, SocketProtocol::VhostScsi);
     let desired = sent(&mut played, 2, |played| played.change(speaking(SocketProtocol::VfioUser)).unwrap());
     assert_eq!(desired.sockets[0].protocol, SocketProtocol::VfioUser);
-    let mut commands = played.log.iter().filter(|command| command.level == FeatureLevel::CONTROLLERS);
+    let mut commands = played
+        .log
+        .iter()
+        .filter(|command| matches!(command.body, Body::CreateVolume(_) | Body::UpdateVolume { .. }));
     for kind in ["create", "change"] {
         check_golden(&format!("command-19-{kind}"), &commands.next().unwrap().encode().unwrap());
     }

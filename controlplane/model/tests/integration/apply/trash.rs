@@ -370,12 +370,9 @@ fn what_is_not_worth_keeping_is_deleted_at_once() {
     let words = apply(&mut state, Body::SetRetention { retention: RunningTime(u64::MAX) }).result;
     assert!(words.unwrap_err().to_string().contains("3650 days"));
     // Members that do not know trash.
-    let mut state = with_data_at(FeatureLevel::ADOPTION, false);
+    let mut state = with_data_at(FeatureLevel(4), false);
     apply(&mut state, delete_for(1, 5));
     assert_eq!(ordered(&state), (0, 1));
-    for body in [count(1, Revision(1)), Body::PurgeTrash { id: None }] {
-        assert!(matches!(apply(&mut state, body).result, Err(Refusal::FeatureLevel { .. })));
-    }
     apply(&mut state, used(1, 2));
     assert_eq!(state.nodes()[&node(1)].pool(&pool()).unwrap().reclaimable, Bytes(0));
 }
@@ -403,7 +400,7 @@ fn a_snapshot_stays_in_the_trash_as_long_as_its_volume_would() {
         (FeatureLevel::SUPPORTED, r#"{"retentionMs":7200000}"#, Some(2)),
         (FeatureLevel::SUPPORTED, r#"{"retentionMs":0}"#, None),
         (FeatureLevel::SUPPORTED, "{}", Some(24)),
-        (FeatureLevel::CONTROLLERS, r#"{"retentionMs":0}"#, Some(24)),
+        (FeatureLevel(19), r#"{"retentionMs":0}"#, Some(24)),
     ] {
         let mut state = with_data_at(level, true);
         apply(&mut state, Body::SetClaimRecord { name: name(1), uid: uid(1), record: record.into() });
@@ -482,7 +479,7 @@ fn the_oldest_trash_is_purged_beyond_the_bound() {
 
 #[test]
 fn a_flood_of_deleted_snapshots_pushes_no_volume_out() {
-    for (level, first) in [(FeatureLevel::CHECKSUMS, id(2)), (FeatureLevel::LIMITS, id(3))] {
+    for (level, first) in [(FeatureLevel(16), id(2)), (FeatureLevel::FLOOR, id(3))] {
         let mut state = with_data_at(level, true);
         apply(&mut state, create(2, 1, 1, 2, 1, false));
         apply(&mut state, report(1, 1, 1, 100, BTreeMap::from([(id(2), online(1, 1))])));
@@ -500,7 +497,7 @@ fn a_flood_of_deleted_snapshots_pushes_no_volume_out() {
 /// The bytes of a state with trash, and of the commands that make it. A later version must still read them.
 #[test]
 fn golden_trash_stays_readable() {
-    let mut state = with_data_at(FeatureLevel::TRASH, false);
+    let mut state = with_data_at(FeatureLevel(5), false);
     apply(&mut state, Body::SetRetention { retention: RunningTime(2 * HOUR) });
     let command = Command::new(Timestamp(5), None, delete_for(1, 1));
     assert!(state.apply(Revision(30), &command).result.is_ok());
