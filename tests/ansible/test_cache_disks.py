@@ -61,10 +61,34 @@ def test_a_host_wipes_only_its_own_cache_and_that_first(tmp_path, monkeypatch):
 @pytest.mark.parametrize("found", ["ours", "theirs", ""])
 def test_a_pod_wipes_only_a_cache_that_its_host_knows(monkeypatch, found):
     kube = Mock(until=lambda _goal, obstacle, _seconds: obstacle())
-    run_pod = Mock(side_effect=[(False, f"/c {kube_pods.CACHE}", "n"), (True, "", "n")])
+    run_pod = Mock(
+        side_effect=[(False, 'basaltd: no\n{"error": "no", "reason": "Cache"}', "n"), (True, "", "n")]
+    )
     monkeypatch.setattr(kube_pods, "run_pod", run_pod)
     kube_pods.wipe(kube, {"repository": "r", "tag": "1"}, "n", "/c", "ours", found)
     assert ("--force=/c" in str(run_pod.call_args)) == (found == "ours") != kube.warn.called
+
+
+def test_a_pod_without_a_reason_wipes_nothing(monkeypatch):
+    kube = Mock(until=lambda _goal, obstacle, _seconds: obstacle())
+    run_pod = Mock(return_value=(False, f"/c is a disk of the pool {POOL} of cluster {CLUSTER};", "n"))
+    monkeypatch.setattr(kube_pods, "run_pod", run_pod)
+    kube_pods.wipe(kube, {"repository": "r", "tag": "1"}, "n", "/c", str(POOL))
+    assert run_pod.call_count == kube.warn.call_count == 1
+
+
+@pytest.mark.parametrize(
+    ("output", "ids"),
+    [
+        ('{"reason": "Pool", "cluster": "c", "pool": "p"}', ("c", "p")),
+        ('{"reason": "InUse"}', None),
+        ("", None),
+    ],
+)
+def test_a_disk_under_vfio_is_identified_by_the_fields_of_a_refusal(monkeypatch, output, ids):
+    monkeypatch.setattr(standalone_drain, "examine", lambda _: {"content": "unknown"})
+    monkeypatch.setattr(standalone_drain, "attempt", lambda *_: Mock(stdout=output))
+    assert standalone_drain.pool_on("serial:S1") == ids
 
 
 def test_a_wipe_that_makes_progress_outlasts_the_timeout(monkeypatch):

@@ -16,7 +16,7 @@ def answering(output=None, error=""):
     def fail_json(msg, **_):
         raise RuntimeError(msg)
 
-    answer = (1, "", f"kubectl-basalt: {error}") if error else (0, json.dumps(output), "")
+    answer = (1 if error else 0, json.dumps(output) if output else "", error and f"kubectl-basalt: {error}")
     params = {"executable": "true", "config": None}
     return Cli(SimpleNamespace(params=params, run_command=lambda *_, **__: answer, fail_json=fail_json))
 
@@ -30,7 +30,7 @@ def test_a_claim_selects_all_its_snapshots_its_trash_and_no_node():
 
 
 def test_a_missing_claim_has_no_volume_and_other_errors_fail():
-    missing = answering(error="there is no claim shop/db; `kubectl get pvc -A` lists them")
+    missing = answering({"error": "gone", "reason": "NotFound"}, error="gone")
     assert basalt_info.gather(missing, "volumes", "shop/db") == []
     with pytest.raises(RuntimeError, match="no cluster is known"):
         basalt_info.gather(answering(error="no cluster is known"), "volumes", "shop/db")

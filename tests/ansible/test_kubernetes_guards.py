@@ -226,7 +226,8 @@ def test_a_node_that_autoscalers_may_remove_is_guarded_by_its_hold() -> None:
     holds = {"hold.basalt.storage/another": "true"}
     status = {"members": [{"id": 1, "node": "n"}]}
     installed = {"metadata": {"annotations": holds}, "spec": {}, "status": status}
-    answers = {"status": {"problems": ["drain of node n: NodeReleased: it may stop"]}}
+    released = {"subject": "drain of node n", "reason": "NodeReleased", "message": "", "affects": []}
+    answers = {"status": {"findings": [released]}}
     kube = maintenance("stopped", {"node": machine()}, answers=answers, installed=installed)
     guard = {"kind": "Pod", "metadata": {"name": "guard"}, "spec": {"nodeName": "n"}}
     kube.items = lambda *words: [guard | {"status": {"phase": "Running"}}]
@@ -235,6 +236,15 @@ def test_a_node_that_autoscalers_may_remove_is_guarded_by_its_hold() -> None:
     holds["hold.basalt.storage/guard"] = "true"
     kube_maintenance.converge(kube)
     assert [command.split()[0] for command in kube.commands] == ["patch", "drain"]
+
+
+def test_a_cordon_is_judged_by_its_own_reason_also_below_its_cause() -> None:
+    cordon = {"subject": "drain of node n", "reason": "NodeReturning", "message": "NodeReleased: not yet"}
+    other = {"subject": "drain of node n2", "reason": "NodeReleased", "message": "", "affects": []}
+    cause = {"subject": "node n", "reason": "NodeNotConnected", "message": "", "affects": [cordon]}
+    kube = Canned({STORAGE_NODES: machine()}, {"status": {"findings": [other, cause]}})
+    installed = {"spec": {}, "status": {"featureLevel": 20}}
+    assert kube_maintenance.Maintenance(kube, machine(), installed).release_obstacle() == cordon["message"]
 
 
 def test_only_voters_that_answer_count_and_a_lone_member_passes():
@@ -298,7 +308,7 @@ def test_a_disk_s_removal_wipes_only_the_pool_that_it_has_emptied_and_no_trash_u
             wiped.append((disk, flag))
             return True, "", "n"
         owner = OTHER_POOL if disk == "/moved" else POOL
-        return False, f"{disk} is a disk of the pool {owner} of cluster {CLUSTER}; if", "n"
+        return False, json.dumps({"error": "no", "reason": "Pool", "pool": owner, "cluster": CLUSTER}), "n"
 
     kube.edit = edit
     monkeypatch.setattr(kube_pods, "run_pod", run_pod)

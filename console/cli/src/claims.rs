@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::{KubeError, Kubernetes, object_name};
 use crate::output::Format;
+use crate::output::NotFound;
 use crate::settings::Settings;
 use crate::{document, wording};
 
@@ -213,10 +214,11 @@ async fn find(settings: &Settings, name: &str) -> anyhow::Result<(String, Option
     }
     let claims = Api::<PersistentVolumeClaim>::namespaced(kubernetes.client.clone(), namespace);
     let object = kubernetes.ask(&format!("read claim {name}"), claims.get_opt(claim)).await?;
-    let object =
-        object.with_context(|| format!("there is no claim {name}; `kubectl get pvc -A` lists them"))?;
-    let unbound =
-        || format!("claim {name} is not bound; `kubectl -n {namespace} describe pvc {claim}` says why");
+    let object = object
+        .with_context(|| NotFound(format!("there is no claim {name}; `kubectl get pvc -A` lists them")))?;
+    let unbound = || {
+        NotFound(format!("claim {name} is not bound; `kubectl -n {namespace} describe pvc {claim}` says why"))
+    };
     let bound_to = object.spec.and_then(|spec| spec.volume_name).with_context(unbound)?;
     let volumes = Api::<PersistentVolume>::all(kubernetes.client.clone());
     let volume =

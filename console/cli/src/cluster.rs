@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::claims::{self, Claims};
 use crate::document;
-use crate::output::{Format, bytes, counted, print_json, print_line, print_table, table};
+use crate::output::{Format, NotFound, bytes, counted, print_json, print_line, print_table, table};
 use crate::pending::Pending;
 use crate::settings::Settings;
 use crate::space::Space;
@@ -83,7 +83,7 @@ pub(crate) async fn nodes(client: &Client, name: Option<String>, format: Format)
         Some(name) => {
             let name: NodeName = name.parse()?;
             let node = client.get_node(&name).await?;
-            vec![node.with_context(|| format!("there is no node {name}"))?]
+            vec![node.with_context(|| NotFound(format!("there is no node {name}")))?]
         }
         None => client.nodes().all().await?.items,
     };
@@ -226,13 +226,15 @@ pub(crate) async fn volume(client: &Client, name: &str) -> anyhow::Result<Volume
         return Ok(volume);
     }
     let volumes = client.volumes().all().await?.items;
-    match volumes.iter().find(|volume| volume.name == name && volume.state == VolumeState::Released) {
-        Some(released) => bail!(
+    let released = volumes.iter().find(|volume| volume.name == name && volume.state == VolumeState::Released);
+    let message = match released {
+        Some(released) => format!(
             "volume {name} is released and is not served; a Volume object with spec.volumeId: {} serves it again",
             released.id
         ),
-        None => bail!("there is no volume {name} in the control plane; `kubectl basalt volumes` lists all"),
-    }
+        None => format!("there is no volume {name} in the control plane; `kubectl basalt volumes` lists all"),
+    };
+    Err(NotFound(message).into())
 }
 
 /// Unbinds a node from its daemon, so that the next daemon to connect becomes this node.

@@ -232,9 +232,13 @@ impl Command {
 fn main() -> ExitCode {
     basalt_identity::install_provider();
     let arguments = basalt_settings::arguments::<Arguments>();
+    let format = arguments.output;
     match run(arguments) {
         Ok(code) => code,
         Err(error) => {
+            if let Some(document) = output::error_document(&error).filter(|_| format == Format::Json) {
+                output::print_verbatim(&format!("{document:#}"));
+            }
             eprintln!("kubectl-basalt: {}", output::sentence(&error));
             if let Some(note) = basalt_settings::pasted_argument(std::env::args_os()) {
                 eprintln!("{note}");

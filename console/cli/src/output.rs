@@ -83,6 +83,16 @@ pub(crate) fn sentence(error: &anyhow::Error) -> String {
     with_claims(&basalt_telemetry::sentence(&**error))
 }
 
+/// Error for a name that names nothing in service. Programs tell it from other errors by its document.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct NotFound(pub(crate) String);
+
+/// Returns the document of a failed command, if its cause is [`NotFound`].
+pub(crate) fn error_document(error: &anyhow::Error) -> Option<Value> {
+    error.is::<NotFound>().then(|| serde_json::json!({"error": sentence(error), "reason": "NotFound"}))
+}
+
 /// Prints a document.
 pub(crate) fn print_json(value: &Value) -> anyhow::Result<()> {
     print_verbatim(&serde_json::to_string_pretty(value)?);
@@ -132,6 +142,14 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_missing_object_has_a_document() {
+        let missing = anyhow::Context::context(None::<()>, NotFound("there is no node n".to_owned()));
+        let expected = serde_json::json!({"error": "there is no node n", "reason": "NotFound"});
+        assert_eq!(error_document(&missing.unwrap_err()), Some(expected));
+        assert_eq!(error_document(&anyhow::anyhow!("there is no node n")), None);
+    }
 
     #[test]
     fn sizes_are_shown_in_their_largest_unit() {

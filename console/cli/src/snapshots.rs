@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::claims::{self, Claims};
 use crate::cluster::{self, snapshot_phase, snapshot_used};
 use crate::groups::Groups;
-use crate::output::{Format, bytes, print_json, print_table, table, time};
+use crate::output::{Format, NotFound, bytes, print_json, print_table, table, time};
 use crate::pending::Pending;
 use crate::settings::Settings;
 use crate::space::Space;
@@ -40,7 +40,7 @@ pub(crate) async fn list(
                 return Ok(());
             }
             vec![snapshot.with_context(|| {
-                format!("there is no snapshot {name}; `kubectl basalt snapshots` lists them")
+                NotFound(format!("there is no snapshot {name}; `kubectl basalt snapshots` lists them"))
             })?]
         }
         None => {

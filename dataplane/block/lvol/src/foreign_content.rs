@@ -20,6 +20,8 @@ const FLIPPED_BITS_MAX: u32 = 16;
 
 /// Damaged pool of Basalt.
 const DAMAGED_POOL: ForeignContent = ForeignContent("a damaged Basalt pool");
+/// Disk of a cache.
+const CACHE: ForeignContent = ForeignContent("the cache of a Basalt pool");
 /// File system of `basaltd files` on a whole disk.
 const FILES: ForeignContent = ForeignContent("Basalt files");
 /// Logical volume store or other blobstore of SPDK.
@@ -33,6 +35,12 @@ impl ForeignContent {
     #[must_use]
     pub fn is_damaged_pool(self) -> bool {
         self == DAMAGED_POOL
+    }
+
+    /// Returns whether the content is the cache of a pool.
+    #[must_use]
+    pub fn is_cache(self) -> bool {
+        self == CACHE
     }
 
     /// Returns whether the content is a blobstore of SPDK.
@@ -74,7 +82,7 @@ impl fmt::Display for ForeignContent {
 const MARKS: &[(usize, &[u8], &str)] = &[
     (512, b"EFI PART", "a GPT partition table"),
     (4096, b"EFI PART", "a GPT partition table"),
-    (8, b"BASALT-CACHE-LOG", "the cache of a Basalt pool"),
+    (8, b"BASALT-CACHE-LOG", CACHE.0),
     (0, b"SPDKBLOB", SPDK.0),
     (0, b"bluestore block device", "a Ceph OSD"),
     (0, b"LUKS\xba\xbe", "a LUKS volume"),

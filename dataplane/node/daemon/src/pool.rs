@@ -77,6 +77,9 @@ pub(crate) enum Command {
         /// The UUID of the pool that the disk belongs to: required if it belongs to one
         #[arg(long, value_name = "UUID")]
         destroy_pool: Option<Uuid>,
+        /// Print a refusal as JSON, with its reason
+        #[arg(long)]
+        json: bool,
     },
 }
 
@@ -93,22 +96,52 @@ pub(crate) struct Disks {
     json: bool,
 }
 
+/// Refusal to wipe a disk whose content was not named.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct WipeRefusal {
+    content: ContentAtRisk,
+    message: String,
+}
+
+/// Content that a wipe would destroy, as the JSON of a refusal names it.
+#[derive(Debug, serde::Serialize)]
+#[serde(tag = "reason")]
+enum ContentAtRisk {
+    NoLabels,
+    Cache,
+    OtherData,
+    Pool { pool: Uuid, cluster: Uuid },
+}
+
 /// Runs a command. The disks are locked meanwhile: a pool that is in service is refused.
 pub(crate) fn run(command: &Command) -> ExitCode {
     let error = match attempt(command) {
         Ok(true) => return ExitCode::SUCCESS,
         Ok(false) => return ExitCode::from(WRONG),
-        Err(error) => basalt_telemetry::sentence(&*error),
+        Err(error) => error,
     };
     let json = match command {
         Command::Inspect(disks) | Command::Check { disks, .. } | Command::Changes { disks, .. } => disks.json,
-        Command::Wipe { .. } => false,
+        Command::Wipe { json, .. } => *json,
     };
-    tell(&error);
-    if json && let Err(error) = print(&json!({ "error": error }), true, "") {
+    tell(&basalt_telemetry::sentence(&*error));
+    // The document is one line, because the log of a pod mixes both streams.
+    if json && let Err(error) = print(&(), false, &format!("{}\n", error_document(&error))) {
         tell(&basalt_telemetry::sentence(&*error));
     }
     ExitCode::from(NOT_DONE)
+}
+
+/// Returns an error as JSON, with a `reason` if a program can act on it.
+fn error_document(error: &anyhow::Error) -> serde_json::Value {
+    let mut document = match error.downcast_ref::<WipeRefusal>() {
+        Some(refusal) => json!(refusal.content),
+        None if claims::is_in_use(error) => json!({ "reason": "InUse" }),
+        None => json!({}),
+    };
+    document["error"] = basalt_telemetry::sentence(&**error).into();
+    document
 }
 
 /// Prints an error or progress. If that fails, the exit code still shows the outcome.
@@ -165,7 +198,7 @@ fn attempt(command: &Command) -> anyhow::Result<bool> {
             print(&changes, disks.json, &text)?;
             Ok(true)
         }
-        Command::Wipe { disk, force, destroy_pool } => {
+        Command::Wipe { disk, force, destroy_pool, .. } => {
             let (named, destroyed) = (force.as_ref() == Some(disk), *destroy_pool);
             let (path, nvme) = (disk.clone(), NvmeDisks::new(1));
             on_this_thread(async move |handle| {
@@ -213,7 +246,7 @@ async fn wipe_disk(
     destroyed: Option<Uuid>,
 ) -> anyhow::Result<()> {
     let check = async |disk: &PoolDisk| {
-        may_wipe(disk, &examine(handle, disk).await?, named, destroyed).map_err(anyhow::Error::msg)
+        may_wipe(disk, &examine(handle, disk).await?, named, destroyed).map_err(anyhow::Error::new)
     };
     let progress = progress::zeroing(raw.device().info().bytes(), tell);
     let Some(zones) = raw.zones(handle).map_err(refusal)? else {
@@ -247,28 +280,36 @@ fn may_wipe(
     content: &DiskContent,
     named: bool,
     destroyed: Option<Uuid>,
-) -> Result<(), String> {
+) -> Result<(), WipeRefusal> {
     let name = &disk.name;
-    let force = |content: &dyn Display, remedy: &str| match named {
+    let force = |content: ContentAtRisk, words: &dyn Display, remedy: &str| match named {
         true => Ok(()),
-        false => Err(format!("{name} holds {content}{remedy}")),
+        false => Err(WipeRefusal { content, message: format!("{name} holds {words}{remedy}") }),
     };
     match content {
         DiskContent::Blank => force(
+            ContentAtRisk::NoLabels,
             &"no labels",
             &format!(", but may hold data; if that may be lost: basaltd pool wipe {name} --force {name}"),
         ),
-        DiskContent::Foreign(content) => force(content, &content.remedy(name)),
+        DiskContent::Foreign(content) => {
+            let at_risk = if content.is_cache() { ContentAtRisk::Cache } else { ContentAtRisk::OtherData };
+            force(at_risk, content, &content.remedy(name))
+        }
         DiskContent::Unusable(error) => {
             let remedy =
                 format!("; if all of the pool may be lost, wipe it: basaltd pool wipe {name} --force {name}");
-            force(&format_args!("a disk of a pool that cannot be used ({error})"), &remedy)
+            let words = format!("a disk of a pool that cannot be used ({error})");
+            force(ContentAtRisk::OtherData, &words, &remedy)
         }
         DiskContent::Pool(found) if destroyed == Some(found.pool.0) => Ok(()),
-        DiskContent::Pool(found) => Err(format!(
-            "{name} is a disk of the pool {0} of cluster {1}; if all of that may be lost: basaltd pool wipe {name} --destroy-pool {0}",
-            found.pool, found.cluster
-        )),
+        DiskContent::Pool(found) => Err(WipeRefusal {
+            content: ContentAtRisk::Pool { pool: found.pool.0, cluster: found.cluster.0 },
+            message: format!(
+                "{name} is a disk of the pool {0} of cluster {1}; if all of that may be lost: basaltd pool wipe {name} --destroy-pool {0}",
+                found.pool, found.cluster
+            ),
+        }),
     }
 }
 

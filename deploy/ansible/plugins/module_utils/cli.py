@@ -51,6 +51,14 @@ def texts(labels: Mapping[Any, Any] | None) -> dict[str, str] | None:
     return {str(key): json.dumps(it) if isinstance(it, bool) else str(it) for key, it in labels.items()}
 
 
+def is_not_found(output: str) -> bool:
+    """Tells if a failed command has printed the document for a name that names nothing in service."""
+    try:
+        return bool(json.loads(output).get("reason") == "NotFound")
+    except ValueError:
+        return False
+
+
 class Cli:
     """The program, with the connection that a module's options name."""
 
@@ -64,8 +72,8 @@ class Cli:
                 " cluster, or install the package basalt-cli"
             )
 
-    def run(self, *arguments: str, data: str | None = None, unless: tuple[str, ...] = ()) -> Json:
-        """Returns the answer to a command. A failure fails the module, `unless` its message begins so."""
+    def run(self, *arguments: str, data: str | None = None, missing_ok: bool = False) -> Json:
+        """Returns the answer to a command. With `missing_ok`, it is empty if the named object is absent."""
         config = self.module.params["config"]
         command = [self._program, "--output=json", *([f"--config={config}"] if config else []), *arguments]
         # By default, Ansible would expand `$NAME` and `~` in the arguments.
@@ -76,18 +84,18 @@ class Cli:
             except ValueError:
                 self.module.fail_json(msg=f"{self._program} printed no JSON", stdout=output, stderr=errors)
             return answer
+        if missing_ok and is_not_found(output):
+            return {}
         # Lines of progress come before the error.
         message = errors.rpartition(PREFIX)[2].strip() or f"{self._program} ended with status {status}"
-        if not message.startswith(unless):
-            for option in PERMISSIONS:
-                message = message.replace(flag_of(option), f"{option}: true")
-            self.module.fail_json(msg=message, rc=status, stderr=errors)
+        for option in PERMISSIONS:
+            message = message.replace(flag_of(option), f"{option}: true")
+        self.module.fail_json(msg=message, rc=status, stderr=errors)
         return {}
 
     def find(self, noun: str, name: str) -> Json | None:
         """Returns the node, volume or snapshot of this name."""
-        missing = (f"there is no {noun} {name}", f"{noun} {name} is released")
-        found = self.run(f"{noun}s", "--", name, unless=missing).get(f"{noun}s")
+        found = self.run(f"{noun}s", "--", name, missing_ok=True).get(f"{noun}s")
         return found[0] if found else None
 
     def apply(self, kind: str, spec: Json, labels: Json | None = None, dry_run: bool = False) -> Json:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
-import re
+import json
 import time
 
 from .kube import Json, Kube, KubeError, Stuck, labels_of, listed
@@ -16,10 +17,8 @@ PULL_SECRET = "basalt-registry"
 CLOSE_SECONDS = 60
 # Pause between two looks at a pod that makes progress.
 PROGRESS_SECONDS = 2
-# Refusal of `basaltd pool wipe` (`may_wipe` in dataplane/node/daemon/src/pool.rs).
-OWNER = re.compile(r"is a disk of the pool ([-0-9a-f]{36}) of cluster ([-0-9a-f]{36});")
-# Its refusal of a cache, which names no owner (dataplane/block/lvol/src/foreign_content.rs).
-CACHE = "holds the cache of a Basalt pool"
+# Reasons of a waiting container that need a person (pkg/kubelet/images/types.go of Kubernetes).
+NO_IMAGE = ("ErrImageNeverPull", "ImagePullBackOff")
 
 
 def ensure_namespace(kube: Kube) -> None:
@@ -80,7 +79,10 @@ def run_pod(kube: Kube, manifest: Json, claim: str = "") -> tuple[bool, str, str
             if last_line != before:
                 return None
         found = pod_obstacle(pod) or "it has not ended"
-        return Stuck(found) if "NeverPull" in found or "ImagePullBackOff" in found else found
+        states = [it["state"] for it in pod.get("status", {}).get("containerStatuses", [])]
+        return (
+            Stuck(found) if any(it.get("waiting", {}).get("reason") in NO_IMAGE for it in states) else found
+        )
 
     delete = ("delete", "pod", name, "--ignore-not-found")
     kube.kubectl(*delete)
@@ -106,12 +108,12 @@ def wipe(kube: Kube, image: Json, node: str, disk: str, owner_id: str | None, ho
 
     A cache is zeroed if its host has found that id for it.
     """
-    said = ""
+    refusal: Json = {}
 
     def is_wiped(*flags: str) -> bool:
-        nonlocal said
+        nonlocal refusal
         name = "basalt-wipe-" + hashlib.sha256(f"{node} {disk}".encode()).hexdigest()[:16]
-        pod = pod_manifest(name, image, "basaltd", ["basaltd", "pool", "wipe", *flags, "--", disk])
+        pod = pod_manifest(name, image, "basaltd", ["basaltd", "pool", "wipe", "--json", *flags, "--", disk])
         # As in the daemon's pod, whose locks keep the tool away from disks in service.
         paths = dict(enumerate(["/dev", "/sys", "/var/lib/basalt", "/run/basalt/disks"]))
         pod["spec"].update(
@@ -128,18 +130,28 @@ def wipe(kube: Kube, image: Json, node: str, disk: str, owner_id: str | None, ho
             securityContext={"privileged": True},
             volumeMounts=[{"name": f"host-{index}", "mountPath": path} for index, path in paths.items()],
         )
-        succeeded, said, _ = run_pod(kube, pod)
+        succeeded, log, _ = run_pod(kube, pod)
+        refusal = refusal_in(log)
         return succeeded
 
     def in_use() -> str | None:
         # Without a flag, the tool only says whose disk it is.
-        return Stuck(said) if not is_wiped() and "is in use" in said else None
+        return Stuck(refusal["error"]) if not is_wiped() and refusal.get("reason") == "InUse" else None
 
     kube.until(f"{disk} of {node} is closed", in_use, CLOSE_SECONDS)
-    owner = OWNER.search(said)
-    is_own_cache = CACHE in said and bool(host_found) and host_found == owner_id
-    if is_own_cache or (owner and owner_id in owner.groups()):
-        if not is_wiped(f"--destroy-pool={owner[1]}" if owner else f"--force={disk}"):
-            raise KubeError(f"cannot wipe {disk} of {node}: {said.strip()}")
-    elif " holds no labels" not in said:
-        kube.warn(f"{disk} of {node} is not wiped: {said.strip()}")
+    reason = refusal.get("reason")
+    is_own_cache = reason == "Cache" and bool(host_found) and host_found == owner_id
+    if is_own_cache or (reason == "Pool" and owner_id in (refusal["pool"], refusal["cluster"])):
+        if not is_wiped(f"--force={disk}" if is_own_cache else f"--destroy-pool={refusal['pool']}"):
+            raise KubeError(f"cannot wipe {disk} of {node}: {refusal['error']}")
+    elif reason != "NoLabels":
+        kube.warn(f"{disk} of {node} is not wiped: {refusal['error']}")
+
+
+def refusal_in(log: str) -> Json:
+    """Returns the document of `basaltd pool wipe --json`, or the whole log as an error without a reason."""
+    for line in log.splitlines():
+        with contextlib.suppress(ValueError):
+            if isinstance(document := json.loads(line), dict):
+                return document
+    return {"error": log.strip()}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import re
+import json
 import time
 
 from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
@@ -46,10 +46,9 @@ def pool_on(disk: str) -> tuple[str, str] | None:
     found = examine(disk)
     if found["content"] != "unknown":
         return (found["cluster"], found["pool"]) if found["content"] == "pool" else None
-    # Only the daemon's own driver can read a disk under VFIO.
-    done = attempt("basaltd", "pool", "inspect", "--", disk)
-    ids = re.search(r"([-0-9a-f]{36})\W.*?cluster ([-0-9a-f]{36})", done.stdout + done.stderr, re.DOTALL)
-    return (ids[2], ids[1]) if ids else None
+    # Only the daemon's own driver can read a disk under VFIO. Without a flag, `wipe` only says whose it is.
+    refusal = json.loads(attempt("basaltd", "pool", "wipe", "--json", "--", disk).stdout or "{}")
+    return (refusal["cluster"], refusal["pool"]) if refusal.get("reason") == "Pool" else None
 
 
 def wipe(disk: str, pool: str, timeout_s: int) -> None:

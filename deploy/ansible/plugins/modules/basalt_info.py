@@ -122,8 +122,7 @@ def of_claim(cli: Cli, part: str, claim: str) -> list[Json]:
         return []
     if part == "trash":
         return [entry for entry in cli.run(part)[part] if claim_of(entry) == claim]
-    missing = (f"there is no claim {claim};", f"claim {claim} is not bound", "there is no volume ")
-    found: list[Json] = cli.run(part, "--", claim, unless=missing).get(part, [])
+    found: list[Json] = cli.run(part, "--", claim, missing_ok=True).get(part, [])
     return found
 
 

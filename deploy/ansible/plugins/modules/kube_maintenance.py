@@ -183,16 +183,18 @@ class Maintenance:
             None if any(it["status"]["phase"] == "Running" for it in guards) else "its guard pod does not run"
         )
 
-    def verdict(self) -> str | None:
+    def cordon_finding(self) -> Json:
         """Returns the state of the node's cordon (`of_cordon` in controlplane/problems/src/operations.rs)."""
-        prefix = f"drain of node {self.name}: "
-        lines = self.kube.basalt("status")["problems"]
-        return next((str(line[len(prefix) :]) for line in lines if line.startswith(prefix)), None)
+        causes = self.kube.basalt("status")["findings"]
+        findings: list[Json] = [it for cause in causes for it in (cause, *cause["affects"])]
+        return next((it for it in findings if it["subject"] == f"drain of node {self.name}"), {})
 
     def release_obstacle(self) -> str | None:
         if self.is_guarded:
-            verdict = self.verdict() or "the operator has not passed the cordon on"
-            return None if verdict.startswith("NodeReleased: ") else verdict
+            finding = self.cordon_finding()
+            if finding.get("reason") == "NodeReleased":
+                return None
+            return str(finding.get("message", "the operator has not passed the cordon on"))
         found = []
         if self.members:
             found.append(majority_obstacle(self.kube.basalt("members")["members"], self.members))
@@ -243,7 +245,7 @@ class Maintenance:
         if not self.is_needed:
             return None
         if self.is_guarded and not self.is_cordoned:
-            return self.verdict()
+            return self.cordon_finding().get("message")
         silent = [it["id"] for it in kube.basalt("members")["members"] if it["active"] is False]
         found = [f"member {it} does not answer" for it in self.members if it in silent]
         if self.storage:

@@ -69,5 +69,15 @@ fn is_claimed(opened: &Result<UringDevice, UringError>) -> bool {
 
 /// Error of a command.
 pub(crate) fn refusal(problem: Problem) -> anyhow::Error {
-    anyhow::Error::msg(problem.message)
+    Refused(problem).into()
 }
+
+/// Returns true if a command has failed because something else has its disk.
+pub(crate) fn is_in_use(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref::<UringError>(), Some(UringError::Disk { source: DiskError::InUse, .. }))
+        || error.downcast_ref::<Refused>().is_some_and(|refused| refused.0.reason == Reason::DiskInUse)
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.message)]
+struct Refused(Problem);

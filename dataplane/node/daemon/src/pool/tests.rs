@@ -148,7 +148,7 @@ fn a_disk_is_wiped_only_when_what_is_lost_was_named() {
     let path = directory.path().join("disk");
     let wipe = |force: Option<&Path>, destroy_pool| {
         let force = force.map(Path::to_owned);
-        attempt(&Command::Wipe { disk: path.clone(), force, destroy_pool })
+        attempt(&Command::Wipe { disk: path.clone(), force, destroy_pool, json: false })
     };
     pool_in(&path);
     let look = || {
@@ -187,6 +187,29 @@ fn a_disk_is_wiped_only_when_what_is_lost_was_named() {
     assert_eq!(std::fs::read(&path).unwrap(), bytes);
     scribble();
     assert!(wipe(Some(&path), None).unwrap() && is_zero());
+}
+
+#[test]
+fn a_refused_wipe_tells_programs_what_the_disk_holds() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("disk");
+    let refusal = || {
+        let command = Command::Wipe { disk: path.clone(), force: None, destroy_pool: None, json: true };
+        error_document(&attempt(&command).unwrap_err())
+    };
+    pool_in(&path);
+    let document = refusal();
+    assert_eq!(document["reason"], "Pool");
+    assert_eq!(document["cluster"], Uuid::from_u128(1).to_string());
+    assert!(document["error"].as_str().unwrap().ends_with(document["pool"].as_str().unwrap()), "{document}");
+    for (start, reason) in [("", "NoLabels"), ("12345678BASALT-CACHE-LOG", "Cache"), ("XFSB", "OtherData")] {
+        let mut bytes = vec![0; 16 << 20];
+        bytes[..start.len()].copy_from_slice(start.as_bytes());
+        std::fs::write(&path, bytes).unwrap();
+        assert_eq!(refusal()["reason"], reason);
+    }
+    let in_use = claims::refusal(Problem::new(Reason::DiskInUse, "busy"));
+    assert_eq!(error_document(&in_use), json!({"error": "busy", "reason": "InUse"}));
 }
 
 #[test]
