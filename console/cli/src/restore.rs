@@ -126,7 +126,7 @@ impl<'a> Present<'a> {
             return Ok(());
         };
         let ClaimRecord { volume: settings, binding, .. } =
-            serde_json::from_str(record).context("its record cannot be read")?;
+            serde_json::from_str(record.as_str()).context("its record cannot be read")?;
         result.claim = binding.as_ref().map(|binding| format!("{}/{}", binding.namespace, binding.claim));
         if !has_object {
             let stays = |attachment: &Attachment| {

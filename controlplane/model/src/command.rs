@@ -142,7 +142,7 @@ pub enum Body {
         /// UID of the owning Kubernetes object; must match.
         uid: Option<ObjectUid>,
         /// The record.
-        record: String,
+        record: crate::RecordedClaim,
     },
     /// Puts a volume into the trash, or has its node delete the data at once where there is nothing to keep.
     DeleteVolume {

@@ -65,7 +65,9 @@ impl State {
                 add_socket_logins(self, random, &name, &mut change);
                 Body::SetAttachments { name, uid, change }
             }
-            Mutation::SetClaimRecord { name, uid, record } => Body::SetClaimRecord { name, uid, record },
+            Mutation::SetClaimRecord { name, uid, record } => {
+                Body::SetClaimRecord { name, uid, record: crate::RecordedClaim::parse(record)? }
+            }
             Mutation::DeleteVolume { name, uid, retention } => Body::DeleteVolume { name, uid, retention },
             Mutation::ReleaseVolume { name, uid } => Body::ReleaseVolume { name, uid },
             Mutation::CreateSnapshot { name, uid, volume, adopt } => {

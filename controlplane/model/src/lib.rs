@@ -51,6 +51,7 @@ mod integrity;
 mod old_levels;
 mod origin;
 mod provenance;
+mod recorded_claim;
 mod release;
 mod release_0_3;
 mod replica_count;
@@ -95,6 +96,7 @@ pub use node::{
     AllocationUnit, DiskObserved, Liveness, Node, NodeObserved, NodeSpec, PoolObserved, PoolSpec, Problem,
 };
 pub use placement::{Demand, NoFit, Placement, Selector};
+pub use recorded_claim::RecordedClaim;
 pub use refusal::{Refusal, RefusalKind};
 pub use replica_view::{ReplicaState, ReplicaView};
 pub use replication::{

@@ -129,22 +129,6 @@ pub struct FormerSpec {
     pub encrypted: bool,
 }
 
-impl Volume {
-    /// Returns the volume's present or last claim as `NAMESPACE/NAME`, if the operator has recorded one.
-    #[must_use]
-    pub fn last_claim(&self) -> Option<String> {
-        self.claim_record.as_deref().and_then(last_claim)
-    }
-}
-
-/// Returns the claim in a volume's record. The binding ends with the claim, and the annotation outlasts it.
-fn last_claim(record: &str) -> Option<String> {
-    let record: serde_json::Value = serde_json::from_str(record).ok()?;
-    let binding = record["binding"]["namespace"].as_str().zip(record["binding"]["claim"].as_str());
-    let annotation = || record["volume"]["annotations"]["basalt.storage/claim"].as_str().map(str::to_owned);
-    binding.map(|(namespace, claim)| format!("{namespace}/{claim}")).or_else(annotation)
-}
-
 /// Report of a node about one entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrashObserved {
@@ -317,7 +301,7 @@ impl Trash {
             reclaimable: entry.reclaimable,
             purging: entry.purge.is_some(),
             claim: match &entry.data {
-                TrashedData::Volume(volume) => volume.last_claim(),
+                TrashedData::Volume(volume) => volume.last_claim().map(str::to_owned),
                 TrashedData::Snapshot(_) => None,
             },
             former: match &entry.data {
@@ -538,21 +522,4 @@ fn lacking(missing: Bytes) -> String {
 
 fn is_zero(time: &RunningTime) -> bool {
     time.0 == 0
-}
-
-#[cfg(test)]
-mod tests {
-    use super::last_claim;
-
-    #[test]
-    fn a_deleted_volume_keeps_the_name_of_its_claim() {
-        for (record, claim) in [
-            (r#"{"volume":{"annotations":{"basalt.storage/claim":"a/b"}},"binding":null}"#, Some("a/b")),
-            (r#"{"binding":{"namespace":"c","claim":"d"}}"#, Some("c/d")),
-            ("{}", None),
-            ("damaged", None),
-        ] {
-            assert_eq!(last_claim(record).as_deref(), claim);
-        }
-    }
 }

@@ -73,9 +73,9 @@ pub struct Volume {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blank: bool,
     /// The operator's record of the volume's object, PersistentVolume and claim, from which they can be
-    /// created again. The control plane reads only its `retentionMs`.
+    /// created again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub claim_record: Option<String>,
+    pub claim_record: Option<crate::RecordedClaim>,
     /// Record of its reverts; `None` before the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reverts: Option<crate::Reverts>,

@@ -172,7 +172,7 @@ fn volume_info<'a>(exposition: &mut Exposition, volumes: impl Iterator<Item = &'
         // Prometheus drops a label whose value is empty.
         let claim = volume.last_claim().unwrap_or_default();
         info.sample(
-            &[("volume", volume.name.as_str()), ("node", node), ("volume_id", &id), ("claim", &claim)],
+            &[("volume", volume.name.as_str()), ("node", node), ("volume_id", &id), ("claim", claim)],
             1.0,
         );
     }
@@ -313,7 +313,7 @@ mod tests {
             (Some(r#"{"volume":{"annotations":{"basalt.storage/claim":"shop/old"}}}"#), "shop/old"),
             (None, ""),
         ] {
-            let volume = Volume { claim_record: record.map(str::to_owned), ..Volume::default() };
+            let volume = Volume { claim_record: record.map(Into::into), ..Volume::default() };
             let mut exposition = Exposition::default();
             volume_info(&mut exposition, std::iter::once(&volume));
             let text = exposition.as_str();

@@ -217,7 +217,7 @@ impl Managed for Snapshot {
         let volume = control.volume(&name).await.ok().flatten()?;
         // The name may belong to another volume by now.
         let source = found.by_id.as_ref().or(found.by_name.as_ref()).map(|snapshot| snapshot.source);
-        volume.last_claim().filter(|_| source.is_none_or(|id| volume.is_or_was(id)))
+        volume.last_claim().filter(|_| source.is_none_or(|id| volume.is_or_was(id))).map(str::to_owned)
     }
 
     fn phase(&self) -> &'static str {

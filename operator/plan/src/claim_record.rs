@@ -119,7 +119,7 @@ impl ClaimRecord {
     /// Reads the record of a volume. One that is absent or unreadable is empty.
     #[must_use]
     pub fn of(volume: &Volume) -> Self {
-        let stored = volume.claim_record.as_ref().and_then(|text| serde_json::from_str(text).ok());
+        let stored = volume.claim_record.as_ref().and_then(|it| serde_json::from_str(it.as_str()).ok());
         stored.unwrap_or(Self { is_plain: volume.claim_record.is_none(), ..Self::default() })
     }
 
@@ -162,7 +162,7 @@ impl ClaimRecord {
         }
         let is_empty = volume.claim_record.is_none() && settings == VolumeSettings::default();
         let record = Self { volume: settings, ..stored }.encode();
-        (!is_empty && volume.claim_record.as_ref() != Some(&record)).then(|| {
+        (!is_empty && volume.claim_record.as_ref().is_none_or(|it| it.as_str() != record)).then(|| {
             let change =
                 Mutation::SetClaimRecord { name: volume.name.clone(), uid: volume.uid.clone(), record };
             Intent::new(&facts, volume.modified.0, change)

@@ -10,7 +10,10 @@ use crate::site::{Answer, Site, node, volume};
 const HOUR: RunningTime = RunningTime(3_600_000);
 
 fn with_retention(volume: Volume, retention: &str) -> Volume {
-    Volume { claim_record: Some(format!(r#"{{"volume":{{"trashRetention":"{retention}"}}}}"#)), ..volume }
+    Volume {
+        claim_record: Some(format!(r#"{{"volume":{{"trashRetention":"{retention}"}}}}"#).into()),
+        ..volume
+    }
 }
 
 fn deleted(number: u128, name: &str) -> Volume {

@@ -187,7 +187,8 @@ async fn write(client: &Client, records: &Records) -> Result<(), ClientError> {
         };
         let claim_labels = labels.unwrap_or_else(|| ClaimRecord::of(&volume).claim_labels);
         let record = ClaimRecord { volume: settings, binding, claim_labels, is_plain: false }.encode();
-        if volume.lifecycle != Lifecycle::Active || volume.claim_record.as_ref() == Some(&record) {
+        let is_stored = volume.claim_record.as_ref().is_some_and(|it| it.as_str() == record);
+        if volume.lifecycle != Lifecycle::Active || is_stored {
             continue;
         }
         let change = Mutation::SetClaimRecord { name: volume.name.clone(), uid: volume.uid, record };

@@ -412,18 +412,25 @@ fn a_snapshot_stays_in_the_trash_as_long_as_its_volume_would() {
 }
 
 #[test]
-fn a_record_whose_retention_cannot_be_read_is_refused_from_level_21_on() {
-    let set = |record: &str| Body::SetClaimRecord { name: name(1), uid: uid(1), record: record.into() };
-    for (level, is_accepted) in [(FeatureLevel::RELEASE_0_3, true), (FeatureLevel::RELEASE_0_4, false)] {
-        let mut state = with_data_at(level, true);
-        for readable in ["", "{}", r#"{"retentionMs":5,"binding":null}"#] {
-            assert!(apply(&mut state, set(readable)).result.is_ok(), "{readable}");
-        }
-        for unreadable in ["{", r#"{"retentionMs":"7d"}"#, r#"{"retentionMs":-1}"#] {
-            assert_eq!(apply(&mut state, set(unreadable)).result.is_ok(), is_accepted, "{unreadable}");
-            assert_eq!(state.volumes()[&id(1)].claim_record.as_deref() == Some(unreadable), is_accepted);
-        }
-    }
+fn an_unreadable_record_is_never_proposed_but_one_in_the_log_is_applied() {
+    let mut state = with_data_at(FeatureLevel::RELEASE_0_3, true);
+    let record = r#"{"retentionMs":"7d"}"#;
+    let request =
+        basalt_model::Mutation::SetClaimRecord { name: name(1), uid: uid(1), record: record.into() };
+    let me = Member {
+        id: MemberId::new(1).unwrap(),
+        disk: None,
+        replaces: None,
+        peer_address: String::new(),
+        api_address: String::new(),
+        supports: FeatureLevel::SUPPORTED,
+        version: String::new(),
+    };
+    let composed = state.compose(&me, &BTreeMap::new(), &mut basalt_clock::SeededRandom::new(1), &request);
+    assert!(matches!(composed, Err(Refusal::OutOfRange { .. })), "{composed:?}");
+    let logged = Body::SetClaimRecord { name: name(1), uid: uid(1), record: record.into() };
+    assert!(apply(&mut state, logged).result.is_ok());
+    assert_eq!(state.volumes()[&id(1)].claim_record, Some(record.into()));
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn a_backup_keeps_the_claim_that_its_snapshot_had() {
     let record = |record: serde_json::Value| Body::SetClaimRecord {
         name: volume.name.clone(),
         uid: volume.uid.clone(),
-        record: record.to_string(),
+        record: record.to_string().into(),
     };
     let spec = json!({"storageClassName": "fast", "accessModes": ["ReadWriteOncePod"]});
     let binding = json!({"namespace": "shop", "claim": "db", "spec": spec});
