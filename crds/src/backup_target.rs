@@ -165,6 +165,10 @@ pub struct BackupTargetStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder_id: Option<String>,
 
+    /// Histories whose newest verified backup is damaged. The next backup of each is verified after a day.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damaged_histories: Option<Vec<String>>,
+
     /// `Ready`: the Secrets are valid, and the store has passed its last probe.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]

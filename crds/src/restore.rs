@@ -58,6 +58,10 @@ pub struct RestoreStatus {
     #[serde(default)]
     pub taken_at_millis: i64,
 
+    /// Logical time of that data. It decides which backup is older, whatever the clocks have shown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub order: Option<FetchedOrder>,
+
     /// Name of the snapshot that holds that data until the volume exists. It has no object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
@@ -89,6 +93,23 @@ pub struct RestoreStatus {
     /// The present step or problem, in a sentence.
     #[serde(default)]
     pub message: String,
+}
+
+/// Logical time of a fetched backup.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct FetchedOrder {
+    /// Id of the backup.
+    pub backup_id: String,
+
+    /// Incarnation of the control plane that took its snapshot.
+    pub incarnation: i64,
+
+    /// Revision that created the snapshot.
+    pub revision: i64,
+
+    /// True if the snapshot was taken for this backup.
+    pub fresh: bool,
 }
 
 /// Phase of a restore.

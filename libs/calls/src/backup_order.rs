@@ -26,6 +26,12 @@ impl BackupOrder {
         Self { incarnation, revision, is_fresh }
     }
 
+    /// Returns the arguments of [`Self::new`].
+    #[must_use]
+    pub fn parts(self) -> (u64, u64, bool) {
+        (self.incarnation, self.revision, self.is_fresh)
+    }
+
     /// Reads the order from the annotations of a backup's description. Older releases wrote none.
     #[must_use]
     pub fn of(annotations: &BTreeMap<String, String>) -> Option<Self> {

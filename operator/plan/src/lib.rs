@@ -38,6 +38,7 @@ mod ownership_reasons;
 mod proofs;
 pub mod quiesce;
 mod rdma;
+mod release_0_3;
 mod removal;
 mod replicas;
 mod revert;

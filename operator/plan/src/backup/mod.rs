@@ -244,12 +244,12 @@ fn uid(metadata: &ObjectMeta) -> &str {
     metadata.uid.as_deref().unwrap_or_default()
 }
 
-fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
+pub(crate) fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
 /// Returns the change that sets one annotation.
-fn annotate(metadata: &ObjectMeta, key: &str, value: impl ToString) -> Change {
+pub(crate) fn annotate(metadata: &ObjectMeta, key: &str, value: impl ToString) -> Change {
     let mut annotations = json!(metadata.annotations);
     annotations[key] = json!(value.to_string());
     Change::Metadata(json!({"annotations": annotations}))

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_calls::{BackupId, BackupInfo, BackupOrder, Task};
-use basalt_crds::restore::{NOT_RESTORED, Restore, RestorePhase, RestoreStatus};
+use basalt_crds::restore::{FetchedOrder, NOT_RESTORED, Restore, RestorePhase, RestoreStatus};
 use basalt_crds::{self as crds, Size, VolumeStatus, format_bytes};
 use basalt_model::{
     Bytes, ImportRequest, Lifecycle, Mutation, Snapshot, SnapshotName, Volume, VolumeName, VolumeSpec,
@@ -22,12 +22,12 @@ use super::restore_state::{Fill, Filled, RestoreState, Search};
 use super::targets::{check_key, run};
 use super::{
     Action, Attempts, CONSENT_ANNOTATION, Change, Job, NEWER_BACKUP_UNAVAILABLE, Object, Pass, Problem,
-    State, annotate, annotation, internal_owner, is_deleted, is_lost, name, time, uid,
+    State, annotation, internal_owner, is_deleted, is_lost, name, time, uid,
 };
 use crate::claim_record::SavedSettings;
 use crate::condition_reason::ConditionReason;
 use crate::spec::{named, replica_count};
-use crate::{Event, EventKind, InvalidSpec, volume_spec};
+use crate::{Event, EventKind, InvalidSpec, release_0_3, volume_spec};
 
 /// Pause between a standby's listings of its history.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
@@ -43,8 +43,6 @@ const ABSENCE_MAX: Duration = Duration::from_secs(60);
 /// Least time between two fetches that only repair an import, so that a failing disk delays no promotion.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Annotation of a standby with the id and the order of its complete backup, which the store may delete.
-const HELD_ANNOTATION: &str = "basalt.storage/fetched-order";
 
 /// Returns the reason why a Volume's restore does not let it be created yet.
 pub(crate) fn wait_reason(object: &crds::Volume) -> Option<ConditionReason> {
@@ -203,8 +201,11 @@ impl<'a> Fetch<'a> {
         let id = Some(info.id.to_string());
         let is_older = self.is_older(&info);
         let is_held = id == self.status.backup_id;
-        if is_held && let Some(write) = self.record_order(&info) {
-            return Ok(Some(write));
+        if is_held
+            && self.recorded_order().is_none()
+            && let Some(order) = BackupOrder::of(&info.description.annotations)
+        {
+            return Ok(self.record_order(info.id.to_string(), order));
         }
         // A repair follows a listing, so that its failure hides no newer backup.
         if held.is_some_and(|held| is_older || (is_held && !(is_newest && self.needs_repair(held, &info)))) {
@@ -271,21 +272,28 @@ impl<'a> Fetch<'a> {
     /// Returns true if a backup has older data than the one that was fetched last.
     fn is_older(&self, info: &BackupInfo) -> bool {
         let order = BackupOrder::of(&info.description.annotations);
-        let is_later = self.recorded_order().and_then(|(_, held)| BackupOrder::is_later(order, Some(held)));
+        let is_later = self.recorded_order().and_then(|held| BackupOrder::is_later(order, Some(held)));
         !is_later.unwrap_or(info.taken_at_ms.cast_signed() >= self.status.taken_at_millis)
     }
 
-    fn recorded_order(&self) -> Option<(String, BackupOrder)> {
-        let recorded = serde_json::from_str(annotation(&self.object.metadata, HELD_ANNOTATION)?).ok();
-        recorded.filter(|(id, _)| self.status.backup_id.as_ref() == Some(id))
+    /// Returns the order of the complete backup, which the store may have deleted.
+    fn recorded_order(&self) -> Option<BackupOrder> {
+        let id = self.status.backup_id.as_ref()?;
+        let own = self.status.order.as_ref().filter(|it| it.backup_id == *id);
+        own.map(|it| BackupOrder::new(it.incarnation.cast_unsigned(), it.revision.cast_unsigned(), it.fresh))
+            .or_else(|| release_0_3::fetched_order(&self.object.metadata, id))
     }
 
-    /// Returns the write of the complete backup's order, unless the object has it.
-    fn record_order(&self, held: &BackupInfo) -> Option<Action> {
-        let order =
-            BackupOrder::of(&held.description.annotations).filter(|_| self.recorded_order().is_none())?;
-        let patch = annotate(&self.object.metadata, HELD_ANNOTATION, json!((held.id, order)));
-        Some(Action::Write(Object::Volume(Arc::clone(self.object)), patch, Vec::new()))
+    /// Puts the order of the complete backup into the status, or returns the write that 0.3.0 can read.
+    fn record_order(&mut self, backup_id: String, order: BackupOrder) -> Option<Action> {
+        if release_0_3::may_roll_back(self.pass.view.level) {
+            let change = release_0_3::write_fetched_order(&self.object.metadata, &backup_id, order);
+            return Some(Action::Write(Object::Volume(Arc::clone(self.object)), change, Vec::new()));
+        }
+        let (incarnation, revision, fresh) = order.parts();
+        let (incarnation, revision) = (incarnation.cast_signed(), revision.cast_signed());
+        self.status.order = Some(FetchedOrder { backup_id, incarnation, revision, fresh });
+        None
     }
 
     /// Returns true if the complete import has lost blocks that its backup has, or if a promotion has yet to

@@ -20,7 +20,7 @@ use super::{
     name, uid,
 };
 use crate::draft::READY;
-use crate::events;
+use crate::{events, release_0_3};
 
 /// Condition of a Backup with the result of its last verification.
 pub const VERIFIED: &str = "Verified";
@@ -28,10 +28,8 @@ pub const VERIFIED: &str = "Verified";
 /// Annotation of a BackupTarget: the start of its last round and, until that ends, a space and the history
 /// that is read. Any other value asks for a round.
 const ROUND_ANNOTATION: &str = "basalt.storage/verification";
-/// Annotation of a BackupTarget: the histories whose newest verified backup is damaged, with spaces between.
-/// The target holds this list because the damaged Backups may be deleted.
-const DAMAGED_ANNOTATION: &str = "basalt.storage/damaged-histories";
-/// Most histories in that annotation. Further ones cause no extra round of their own.
+/// Most histories in `status.damagedHistories`. Further ones cause no extra round of their own. The target
+/// holds that list because the damaged Backups may be deleted.
 const DAMAGED_MAX: usize = 1000;
 /// Days between two rounds, unless the target has its own number or is read-only.
 const INTERVAL_DAYS: u32 = 7;
@@ -140,8 +138,14 @@ impl<'a> Pass<'a> {
         if noted.clone().eq(&old) {
             return None;
         }
-        let text = Vec::from_iter(noted.map(ToString::to_string)).join(" ");
-        let change = annotate(&target.metadata, DAMAGED_ANNOTATION, text);
+        let ids = Vec::from_iter(noted.map(ToString::to_string));
+        let change = if release_0_3::may_roll_back(self.view.level) {
+            release_0_3::write_damaged_histories(&target.metadata, &ids)
+        } else {
+            let mut status = target.status.clone().unwrap_or_default();
+            status.damaged_histories = Some(ids);
+            Change::Status(json!(status))
+        };
         Some(Action::Write(Object::Target(Arc::clone(target)), change, Vec::new()))
     }
 
@@ -257,8 +261,10 @@ pub(super) fn mention_round(target: &BackupTarget, mut problem: Problem) -> Prob
 }
 
 fn damaged_histories(target: &BackupTarget) -> BTreeSet<VolumeId> {
-    let text = annotation(&target.metadata, DAMAGED_ANNOTATION).unwrap_or_default();
-    text.split(' ').filter_map(|word| word.parse().ok()).collect()
+    match target.status.as_ref().and_then(|status| status.damaged_histories.as_ref()) {
+        Some(ids) => ids.iter().filter_map(|id| id.parse().ok()).collect(),
+        None => release_0_3::damaged_histories(&target.metadata),
+    }
 }
 
 fn result(status: &BackupStatus) -> Option<&Condition> {

@@ -154,7 +154,7 @@ fn data_from_the_future_hides_no_newer_backup_from_a_promotion() {
     rig.store[0].taken_at_ms = 4_102_444_800_999;
     rig.restore(first, true);
     rig.fetches(first);
-    rig.until(|rig| rig.objects["copy"].to_string().contains("fetched-order"));
+    rig.until(|rig| rig.status("copy")["restore"]["order"].is_object());
     rig.is_store_down = true;
     rig.edit("copy")["restore"]["standby"] = json!(false);
     rig.reaches("copy", "NewerBackupUnavailable");

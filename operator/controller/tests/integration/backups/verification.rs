@@ -125,10 +125,20 @@ fn the_extra_round_does_not_need_the_damaged_backup() {
     let mut rig = Rig::new();
     rig.damaged = Some(rig.back_up("bad"));
     rig.pass_days(7);
-    let noted = &rig.objects["t"]["metadata"]["annotations"]["basalt.storage/damaged-histories"];
-    assert_eq!(*noted, rig.damaged.unwrap().history.to_string());
+    assert_eq!(rig.status("t")["damagedHistories"], json!([rig.damaged.unwrap().history.to_string()]));
     rig.damaged = Some(rig.back_up("heir"));
     rig.delete("bad");
+    rig.pass_days(1);
+    assert_eq!(rig.verified("heir"), "BackupDamaged");
+}
+
+#[test]
+fn damage_that_0_3_has_noted_causes_the_extra_round() {
+    let mut rig = Rig::new();
+    let heir = rig.back_up("heir");
+    rig.damaged = Some(heir);
+    rig.objects.get_mut("t").unwrap()["metadata"]["annotations"]["basalt.storage/damaged-histories"] =
+        json!(heir.history.to_string());
     rig.pass_days(1);
     assert_eq!(rig.verified("heir"), "BackupDamaged");
 }
