@@ -25,7 +25,7 @@ use basalt_reactor::{Handle, Task};
 
 use self::gate::{GatedDevice, Permit};
 pub use self::record::Holder;
-use self::record::{Claim, Heartbeat, Token};
+use self::record::{Heartbeat, MountOwner, Token};
 use crate::disk::Disk;
 use crate::error::FilesError;
 
@@ -100,7 +100,7 @@ impl MountLock {
                 return Err(LockError::Abandoned(rival.holder.host.clone()));
             }
         }
-        let claim = disk.padded(&Claim { token, holder }.encode());
+        let claim = disk.padded(&MountOwner { token, holder }.encode());
         disk.write(CLAIM_ADDRESS, claim, true).await.map_err(FilesError::Io)?;
         let is_slow = handle.precise_now().since(began) > RACE_WINDOW;
         let wait = match (rival.is_some() || is_slow, is_free) {
@@ -154,7 +154,11 @@ impl Drop for MountLock {
 }
 
 /// Watches the lock, and fails as soon as it changes.
-async fn await_silence(disk: &Disk, rival: &Claim, heartbeat: Option<Heartbeat>) -> Result<(), LockError> {
+async fn await_silence(
+    disk: &Disk,
+    rival: &MountOwner,
+    heartbeat: Option<Heartbeat>,
+) -> Result<(), LockError> {
     let (device, host) = (disk.info().name(), &rival.holder.host);
     tracing::info!(device, host, "the disk was not unmounted; watching for a heartbeat of its mount");
     let end = disk.handle.now() + SILENCE;
@@ -199,8 +203,8 @@ fn lose(permit: &Permit, device: &str, cause: &str) {
     tracing::error!(device, cause, "the mount lock is lost, so the disk is not used any more");
 }
 
-async fn read_claim(disk: &Disk) -> Result<Option<Claim>, FilesError> {
-    Claim::decode(&read(disk, CLAIM_ADDRESS).await?)
+async fn read_claim(disk: &Disk) -> Result<Option<MountOwner>, FilesError> {
+    MountOwner::decode(&read(disk, CLAIM_ADDRESS).await?)
 }
 
 async fn read_heartbeat(disk: &Disk) -> Result<Option<Heartbeat>, FilesError> {

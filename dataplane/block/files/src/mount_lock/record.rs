@@ -43,12 +43,12 @@ fn is_same(one: [u8; 16], other: [u8; 16]) -> bool {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Claim {
+pub(super) struct MountOwner {
     pub(super) token: Token,
     pub(super) holder: Holder,
 }
 
-impl Claim {
+impl MountOwner {
     pub(super) fn encode(&self) -> Vec<u8> {
         let Holder { host, machine, boot, device } = &self.holder;
         let host = &host.as_bytes()[..host.len().min(HOST_BYTES_MAX)];
