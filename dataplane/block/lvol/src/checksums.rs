@@ -69,13 +69,13 @@ pub(crate) struct Switch {
 
 /// Result of comparing a unit with its entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum ChecksumResult {
     Verified,
     Unverified,
     Corrupt,
 }
 
-impl Verdict {
+impl ChecksumResult {
     pub(crate) fn of(entry: Entry, crc: u32) -> Self {
         match entry.is_trusted() {
             _ if entry.crc() == Some(crc) => Self::Verified,

@@ -18,7 +18,7 @@ use slab::Slab;
 
 use super::cache::{Pinned, UnitLock};
 use super::checker::{Checker, Logging};
-use super::{Verdict, length, private_copy};
+use super::{ChecksumResult, length, private_copy};
 use crate::layout::checksums::{Entry, PAGE_UNITS};
 use crate::layout::{PAGE_BYTES, UNIT_BYTES};
 
@@ -141,8 +141,8 @@ impl CheckedChannel {
                 }
                 let mut verdicts = units
                     .enumerate()
-                    .map(|(nth, unit)| Verdict::of(page.entry(unit), data.page_checksum(nth)));
-                if verdicts.any(|verdict| verdict == Verdict::Corrupt) || checksums.has_poison(data) {
+                    .map(|(nth, unit)| ChecksumResult::of(page.entry(unit), data.page_checksum(nth)));
+                if verdicts.any(|verdict| verdict == ChecksumResult::Corrupt) || checksums.has_poison(data) {
                     let tag = CHECKED | self.pending.vacant_key() as u64;
                     self.spawn(Request { tag, payload: mem::take(data), ..request });
                     self.pending.insert(Pending { request, step: Step::Task });

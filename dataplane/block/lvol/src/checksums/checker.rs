@@ -22,7 +22,7 @@ use futures::future::join;
 
 pub(crate) use self::logged::Logging;
 use super::cache::{Pinned, UnitLock};
-use super::{Checksums, Verdict, disk_of, length, zeroes_crc};
+use super::{ChecksumResult, Checksums, disk_of, length, zeroes_crc};
 use crate::layout::checksum_log::LoggedWrite;
 use crate::layout::checksums::{DISK_UNITS, Entry, PAGE_UNITS};
 use crate::layout::{PAGE_BYTES, UNIT_BYTES};
@@ -44,7 +44,7 @@ pub(crate) struct Checker {
 }
 
 /// Locked units of one disk.
-struct Claim {
+struct LockedUnits {
     locks: Vec<UnitLock>,
     /// Changed units that are or were bad.
     to_store: Vec<u64>,
@@ -53,7 +53,7 @@ struct Claim {
     logged: Option<MetadataResponse>,
 }
 
-impl Claim {
+impl LockedUnits {
     fn lock_of(&self, unit: u64) -> &UnitLock {
         &self.locks[length(unit / PAGE_UNITS - self.locks[0].units.start / PAGE_UNITS)]
     }
@@ -311,7 +311,9 @@ impl Checker {
         let units = units_of(&bytes);
         let (data, entries) = join(self.read_units(units.clone()), self.entries(units.clone())).await;
         let (mut data, entries) = (data?, entries?);
-        let fits = |(entry, content): (Entry, &[u8])| Verdict::of(entry, crc32c(content)) != Verdict::Corrupt;
+        let fits = |(entry, content): (Entry, &[u8])| {
+            ChecksumResult::of(entry, crc32c(content)) != ChecksumResult::Corrupt
+        };
         let is_sound = self.checksums().poisoned(&data) == 0
             && entries.into_iter().zip(data.chunks(PAGE_BYTES)).all(fits);
         if !is_sound {
@@ -332,7 +334,7 @@ impl Checker {
     /// Runs a request that changes locked units, and sets their entries.
     async fn modify(
         &self,
-        claim: &mut Claim,
+        claim: &mut LockedUnits,
         bytes: Range<u64>,
         request: &mut Request,
         logging: Logging<'_>,
@@ -404,7 +406,7 @@ impl Checker {
     /// Same as [`Self::salvage`], for locked units.
     async fn examine(
         &self,
-        claim: &mut Claim,
+        claim: &mut LockedUnits,
         units: Range<u64>,
         holes: u16,
     ) -> Result<(Buffer, Vec<PageCheck>), IoError> {
@@ -434,10 +436,10 @@ impl Checker {
         disk.write(self.lba_of(unit), blocks, Buffer::copy_of(content), true).await.map(drop)
     }
 
-    fn judge(&self, claim: &mut Claim, unit: u64, content: &mut [u8]) -> PageCheck {
+    fn judge(&self, claim: &mut LockedUnits, unit: u64, content: &mut [u8]) -> PageCheck {
         let (checksums, entry, crc) = (self.checksums(), claim.get(unit), crc32c(content));
-        let (entry, check) = match Verdict::of(entry, crc) {
-            Verdict::Corrupt => {
+        let (entry, check) = match ChecksumResult::of(entry, crc) {
+            ChecksumResult::Corrupt => {
                 if !entry.is_bad() {
                     // Poison is no fault of this disk: a cache writes it for a line that it has lost.
                     let is_rot = checksums.poisoned(content) == 0;
@@ -448,32 +450,32 @@ impl Checker {
                 (entry.with_bad(true), PageCheck::Bad(entry.crc()))
             }
             _ if checksums.poisoned(content) > 0 => (entry.with_bad(true), PageCheck::Bad(None)),
-            Verdict::Verified => {
+            ChecksumResult::Verified => {
                 if entry.is_suspect() {
                     checksums.changes.fetch_add(1, SeqCst);
                 }
                 (Entry::trusted(crc), PageCheck::Verified(crc))
             }
-            Verdict::Unverified => (entry.with_bad(false), PageCheck::Unverified(crc)),
+            ChecksumResult::Unverified => (entry.with_bad(false), PageCheck::Unverified(crc)),
         };
         claim.set(unit, entry);
         check
     }
 
     /// Locks units. Without `write` the owner is always asked, because it must know which pages may change.
-    async fn claim(&self, units: Range<u64>, write: bool) -> Result<Claim, IoError> {
+    async fn claim(&self, units: Range<u64>, write: bool) -> Result<LockedUnits, IoError> {
         let mut locks = Vec::new();
         for part in aligned_parts(units, PAGE_UNITS) {
             let page = part.start / PAGE_UNITS;
             let page = if write { self.pin(page, true).await? } else { self.load(page, false).await? };
             locks.push(lock_units(&self.handle, page, part).await);
         }
-        Ok(Claim { locks, to_store: Vec::new(), has_new_suspects: false, logged: None })
+        Ok(LockedUnits { locks, to_store: Vec::new(), has_new_suspects: false, logged: None })
     }
 
     /// Stores the changes of bad units. After a failure they stay flagged, so that the next write tries
     /// again.
-    async fn store_changes(&self, claim: &mut Claim) -> Result<(), IoError> {
+    async fn store_changes(&self, claim: &mut LockedUnits) -> Result<(), IoError> {
         let mut result = Ok(());
         for units in
             mem::take(&mut claim.to_store).chunk_by(|one, next| one / PAGE_UNITS == next / PAGE_UNITS)
@@ -490,7 +492,7 @@ impl Checker {
         result
     }
 
-    async fn release(&self, mut claim: Claim) -> Result<(), IoError> {
+    async fn release(&self, mut claim: LockedUnits) -> Result<(), IoError> {
         let stored = self.store_changes(&mut claim).await;
         for lock in claim.locks.into_iter().filter(|lock| claim.has_new_suspects || lock.is_writing) {
             let page = lock.units.start / PAGE_UNITS;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use basalt_bdev::{Completion, IoError, Request};
 use basalt_dma::{Buffer, Payload, crc32c};
 
-use super::{Checker, Claim, units_of};
+use super::{Checker, LockedUnits, units_of};
 use crate::checksums::{length, private_copy, sector_sums, zeroes_crc};
 use crate::layout::checksum_log::LoggedWrite;
 use crate::layout::checksums::Entry;
@@ -58,7 +58,7 @@ impl Checker {
     /// Returns the records of a write that gives locked units these entries. No payload stands for zeroes.
     pub(super) fn records_of(
         &self,
-        claim: &Claim,
+        claim: &LockedUnits,
         (bytes, payload): (&Range<u64>, &Payload),
         entries: &[Entry],
         granted: &[GrantedChunk],

@@ -13,7 +13,7 @@ use basalt_dma::crc32c;
 
 use super::plan::Move;
 use crate::checksums::checker::lock_units;
-use crate::checksums::{Verdict, disk_of, length};
+use crate::checksums::{ChecksumResult, disk_of, length};
 use crate::layout::checksums::{DISK_UNITS, Entry, PAGE_UNITS, REGION_UNITS};
 use crate::layout::{PAGE_BYTES, UNIT_BYTES, runs_of_ones};
 use crate::lazy_channels::LazyChannels;
@@ -98,10 +98,12 @@ impl<'a> Copier<'a> {
         let page = self.pool.pin_page(first / PAGE_UNITS, false).await?;
         let entries = (0..).zip(data.chunks(PAGE_BYTES)).map(|(nth, content): (u64, _)| {
             let (entry, crc) = (page.entry(first + nth), crc32c(content));
-            match Verdict::of(entry, crc) {
+            match ChecksumResult::of(entry, crc) {
                 _ if planted!("lvol-compaction-blesses-rot") => Ok(Entry::trusted(crc)),
                 // Poison keeps the checksum of the data that it stands for.
-                Verdict::Corrupt if !entry.is_bad() || self.pool.shared.checksums.poisoned(content) == 0 => {
+                ChecksumResult::Corrupt
+                    if !entry.is_bad() || self.pool.shared.checksums.poisoned(content) == 0 =>
+                {
                     Err(IoError::Miscompare)
                 }
                 _ => Ok(entry),
