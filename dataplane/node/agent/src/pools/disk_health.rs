@@ -51,7 +51,7 @@ const ROT_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 /// Health of one direction of a disk's requests, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
-enum Verdict {
+enum DirectionHealth {
     #[default]
     Healthy,
     Suspected,
@@ -62,7 +62,7 @@ enum Verdict {
 #[derive(Debug, Default)]
 struct Trend {
     seen: FaultCounts,
-    verdict: Verdict,
+    verdict: DirectionHealth,
     /// Polls with failures since the last success.
     failing_polls: u32,
     /// Time of the last poll with a failure.
@@ -86,15 +86,19 @@ impl Trend {
             self.works = false;
             let certain = matches!(counts.last, Some(IoError::ReadOnly | IoError::DeviceGone));
             let persistent = certain || self.failing_polls >= FAILING_POLLS;
-            self.verdict = self.verdict.max(if persistent { Verdict::Faulted } else { Verdict::Suspected });
+            self.verdict = self.verdict.max(if persistent {
+                DirectionHealth::Faulted
+            } else {
+                DirectionHealth::Suspected
+            });
             return;
         }
         let Some(failed_at) = self.failed_at else { return };
         let quiet = now - failed_at;
         if self.works && quiet >= HEALTHY_AGAIN {
-            self.verdict = Verdict::Healthy;
+            self.verdict = DirectionHealth::Healthy;
         } else if self.works && quiet >= WORKS_AGAIN {
-            self.verdict = self.verdict.min(Verdict::Suspected);
+            self.verdict = self.verdict.min(DirectionHealth::Suspected);
         }
     }
 }
@@ -182,7 +186,8 @@ impl DiskWatch {
     /// Returns the disk if nothing succeeds on it any more. Hosts have no path to it then, so only a probe
     /// can find out that it works.
     pub(super) fn to_probe(&self) -> Option<Arc<dyn BlockDevice>> {
-        let faulted = self.reads.verdict.max(self.writes.verdict) == Verdict::Faulted && !self.is_unusable();
+        let faulted =
+            self.reads.verdict.max(self.writes.verdict) == DirectionHealth::Faulted && !self.is_unusable();
         faulted.then(|| Arc::clone(&self.device))
     }
 
@@ -271,7 +276,7 @@ impl DiskWatch {
 
     /// True if the disk can still be read, even if writes fail.
     pub(super) fn is_readable(&self) -> bool {
-        self.reads.verdict != Verdict::Faulted
+        self.reads.verdict != DirectionHealth::Faulted
             && self.writes.seen.last != Some(IoError::DeviceGone)
             && !self.is_unusable()
     }
@@ -321,24 +326,24 @@ impl DiskWatch {
         let reason = if is_full { Reason::DiskFull } else { Reason::DiskErrors };
         let problem = |message| Some(Problem::new(reason, message));
         if let Condition::Displaced(explanation) = &self.condition
-            && trend.verdict != Verdict::Faulted
+            && trend.verdict != DirectionHealth::Faulted
         {
             return lasting(DiskHealth::Suspected, Reason::DiskMissing, explanation);
         }
         match trend.verdict {
-            Verdict::Healthy | Verdict::Suspected if self.rot.is_suspected => {
+            DirectionHealth::Healthy | DirectionHealth::Suspected if self.rot.is_suspected => {
                 let explanation = "the disk keeps returning data that fails its checksums: replace it";
                 lasting(DiskHealth::Suspected, Reason::DiskCorrupts, explanation)
             }
-            Verdict::Healthy => (DiskHealth::Online, None),
-            Verdict::Suspected => {
+            DirectionHealth::Healthy => (DiskHealth::Online, None),
+            DirectionHealth::Suspected => {
                 let message = format!(
                     "{what} of {path} have failed ({cause}): check the disk and the node's kernel log, and \
                      replace the disk if the errors continue"
                 );
                 (DiskHealth::Suspected, problem(message))
             }
-            Verdict::Faulted => {
+            DirectionHealth::Faulted => {
                 let message = format!(
                     "{what} of {path} fail ({cause}), and hosts get errors: check the disk and the \
                      node's kernel log; it is healthy again once its {what} succeed"
@@ -404,7 +409,7 @@ mod tests {
     use super::*;
 
     /// Verdicts of one poll per second, from the failures and successes of each second.
-    fn verdicts(error: IoError, seconds: &[(u64, u64)]) -> Vec<Verdict> {
+    fn verdicts(error: IoError, seconds: &[(u64, u64)]) -> Vec<DirectionHealth> {
         let mut trend = Trend::default();
         let (mut counts, mut now) =
             (FaultCounts { last: Some(error), ..FaultCounts::default() }, Instant::ORIGIN);
@@ -420,7 +425,7 @@ mod tests {
 
     #[test]
     fn a_disk_is_suspected_at_once_and_faulted_when_nothing_succeeds_any_more() {
-        use Verdict::{Faulted, Healthy, Suspected};
+        use DirectionHealth::{Faulted, Healthy, Suspected};
         assert_eq!(
             verdicts(IoError::Medium, &[(0, 0), (5, 0), (0, 0), (1, 0), (1, 0)]),
             [Healthy, Suspected, Suspected, Suspected, Faulted]
@@ -431,7 +436,7 @@ mod tests {
 
     #[test]
     fn a_disk_is_healthy_again_after_a_while_of_success() {
-        use Verdict::{Faulted, Healthy, Suspected};
+        use DirectionHealth::{Faulted, Healthy, Suspected};
         let mut seconds = vec![(1, 0); 3];
         seconds.extend([(0, 0); 100]);
         assert_eq!(verdicts(IoError::Medium, &seconds)[102], Faulted, "silence proves nothing");
