@@ -68,7 +68,7 @@ pub(crate) struct Watch {
 
 /// A target's use of a device. It keeps a store off the device.
 #[derive(Clone)]
-pub(crate) struct Claim {
+pub(crate) struct DeviceUse {
     pub(crate) name: String,
     pub(crate) uuid: Uuid,
     pub(crate) product: &'static str,
@@ -120,12 +120,12 @@ impl Devices {
     }
 
     /// Claims a device for a target. Targets may share it with each other, but not with a store.
-    pub(crate) fn claim(&self, name: &str) -> Result<Claim, Error> {
+    pub(crate) fn claim(&self, name: &str) -> Result<DeviceUse, Error> {
         let device = self.get(name)?;
         if device.store.is_some() {
             return Err(Error::errno(Errno::Busy, format!("{name} holds a store: serve one of its volumes")));
         }
-        Ok(Claim {
+        Ok(DeviceUse {
             name: device.name.clone(),
             uuid: device.uuid,
             product: device.backend.product(),

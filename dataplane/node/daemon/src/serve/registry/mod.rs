@@ -10,7 +10,7 @@ use basalt_spdk_rpc::{Errno, Error, Params};
 use serde_json::Value;
 use uuid::Uuid;
 
-pub(crate) use self::devices::{Backend, Claim, Device, Devices, Watch};
+pub(crate) use self::devices::{Backend, Device, DeviceUse, Devices, Watch};
 pub(crate) use self::label::check_name;
 pub(crate) use self::store::{Store, Volume};
 use super::targets::{Targets, drain};

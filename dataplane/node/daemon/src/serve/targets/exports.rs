@@ -9,11 +9,11 @@ use basalt_scsi::{AccessState, Identity, LogicalUnit, Reservations, UnitConfig};
 
 use super::{Result, drain_holding, invalid};
 use crate::serve::disks::{self, Disk};
-use crate::serve::registry::{Claim, Devices, failure};
+use crate::serve::registry::{DeviceUse, Devices, failure};
 
 /// A claimed device, as a SCSI disk and as a guest's disk.
 pub(crate) struct Export {
-    pub(super) claim: Claim,
+    pub(super) claim: DeviceUse,
     pub(crate) unit: Arc<LogicalUnit>,
     pub(crate) for_guests: Arc<dyn BlockDevice>,
 }

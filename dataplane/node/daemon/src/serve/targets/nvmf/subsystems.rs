@@ -15,7 +15,7 @@ use uuid::Uuid;
 use super::hosts::Host;
 use super::listeners::{Listener, ONE_NAMESPACE};
 use super::{MASKING, changing, finish, named};
-use crate::serve::registry::{Claim, Method, Registry, failure};
+use crate::serve::registry::{DeviceUse, Method, Registry, failure};
 use crate::serve::targets::{DONE, Result, drain_holding, invalid};
 
 pub(super) const METHODS: &[Method] = &[
@@ -50,7 +50,7 @@ pub(super) struct Subsystem {
 }
 
 pub(super) struct Namespace {
-    pub(super) claim: Claim,
+    pub(super) claim: DeviceUse,
     pub(super) identity: NamespaceIdentity,
 }
 
