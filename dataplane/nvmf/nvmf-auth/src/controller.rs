@@ -24,7 +24,7 @@ pub struct ControllerExchange {
 
 /// Result of a host's message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AuthProgress {
     /// The transaction goes on.
     Continue,
     /// The host has proved this secret, and sends nothing more. It may still fetch Success1.
@@ -49,7 +49,7 @@ impl ControllerExchange {
     }
 
     /// Takes a message of the host. This is the step that computes.
-    pub fn take(&mut self, bytes: &[u8]) -> Verdict {
+    pub fn take(&mut self, bytes: &[u8]) -> AuthProgress {
         if matches!(self.state, State::AwaitingNegotiate) {
             self.transaction = transaction_of(bytes);
         }
@@ -57,7 +57,7 @@ impl ControllerExchange {
             if !matches!(error, AuthError::Refused(_)) {
                 self.send(Body::Failure1(error.reason()));
             }
-            Verdict::Failed(error)
+            AuthProgress::Failed(error)
         })
     }
 
@@ -87,7 +87,7 @@ impl ControllerExchange {
     }
 
     /// Handles a message. Every error leaves the state at `Failed`.
-    fn step(&mut self, bytes: &[u8]) -> Result<Verdict, AuthError> {
+    fn step(&mut self, bytes: &[u8]) -> Result<AuthProgress, AuthError> {
         let state = std::mem::replace(&mut self.state, State::Failed);
         let is_early = self.outgoing.take().is_some();
         let Message { transaction, body } = Message::parse(bytes)?;
@@ -101,13 +101,13 @@ impl ControllerExchange {
             }
             (State::AwaitingSuccess2(secret), Body::Success2) => {
                 self.state = State::Succeeded;
-                Ok(Verdict::Authenticated(secret))
+                Ok(AuthProgress::Authenticated(secret))
             }
             _ => Err(Reason::Order.into()),
         }
     }
 
-    fn challenge(&mut self, hashes: &[u8], groups: &[u8]) -> Result<Verdict, AuthError> {
+    fn challenge(&mut self, hashes: &[u8], groups: &[u8]) -> Result<AuthProgress, AuthError> {
         let own = &self.parties.credentials;
         let hash = *own.hashes.iter().find(|hash| hashes.contains(&(**hash as u8))).ok_or(Reason::Hash)?;
         let group =
@@ -116,7 +116,7 @@ impl ControllerExchange {
         let body = Body::Challenge { hash: hash as u8, group: group as u8, challenge, public: &public };
         self.outgoing = Some(Message { transaction: self.transaction, body }.emit());
         self.state = State::AwaitingReply(hash, group);
-        Ok(Verdict::Continue)
+        Ok(AuthProgress::Continue)
     }
 
     fn verify(
@@ -125,7 +125,7 @@ impl ControllerExchange {
         response: &[u8],
         challenge: Option<Challenge<'_>>,
         public: &[u8],
-    ) -> Result<Verdict, AuthError> {
+    ) -> Result<AuthProgress, AuthError> {
         let (own, credentials) = (self.entropy.challenge(hash), &self.parties.credentials);
         if response.len() != hash.bytes() || challenge.is_some_and(|challenge| challenge.value == own.value) {
             return Err(Reason::Payload.into());
@@ -136,14 +136,14 @@ impl ControllerExchange {
         let Some(challenge) = challenge else {
             self.send(Body::Success1 { hash_bytes: hash.bytes(), response: None });
             self.state = State::Succeeded;
-            return Ok(Verdict::Authenticated(secret));
+            return Ok(AuthProgress::Authenticated(secret));
         };
         let controller_secret =
             credentials.controller_secret.as_ref().ok_or(AuthError::NoControllerSecret)?;
         let response = session.controller_response(controller_secret, challenge);
         self.send(Body::Success1 { hash_bytes: hash.bytes(), response: Some(&response) });
         self.state = State::AwaitingSuccess2(secret);
-        Ok(Verdict::Continue)
+        Ok(AuthProgress::Continue)
     }
 
     fn send(&mut self, body: Body<'_>) {

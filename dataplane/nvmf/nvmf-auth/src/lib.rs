@@ -24,7 +24,7 @@ mod shared_key;
 mod tests;
 
 pub use command::{AUTHENTICATION_REQUESTED, AuthCommand, MESSAGE_BYTES_MAX};
-pub use controller::{ControllerExchange, Verdict};
+pub use controller::{AuthProgress, ControllerExchange};
 pub use credentials::{Credentials, FileError, HostFile};
 pub use error::{AuthError, Reason};
 pub use group::Group;

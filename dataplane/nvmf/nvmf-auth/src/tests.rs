@@ -38,7 +38,7 @@ fn parties(credentials: Credentials) -> Parties {
 /// A transaction that has run to its end.
 struct Run {
     host: Result<(), AuthError>,
-    controller: Verdict,
+    controller: AuthProgress,
     messages: Vec<Vec<u8>>,
 }
 
@@ -46,7 +46,7 @@ struct Run {
 fn run_changed(host: Parties, controller: Parties, mut change: impl FnMut(usize, &mut Vec<u8>)) -> Run {
     let [own, other] = FILL.map(|byte| Entropy::draw(|bytes| bytes.fill(byte)));
     let mut controller = ControllerExchange::new(controller, own);
-    let (mut verdict, mut messages) = (Verdict::Continue, Vec::new());
+    let (mut verdict, mut messages) = (AuthProgress::Continue, Vec::new());
     let mut carry = |mut message: Vec<u8>| {
         change(messages.len(), &mut message);
         verdict = controller.take(&message);
@@ -84,7 +84,7 @@ fn responses_of_every_group_hash_and_transform_are_the_known_ones() {
         let host =
             Credentials { controller_secret: Some(secret(index + 1)), ..Credentials::new(secret(index)) };
         let ran = run(host.clone(), Credentials { hashes: vec![hash], groups: vec![group], ..host });
-        assert_eq!((ran.host, ran.controller), (Ok(()), Verdict::Authenticated(secret(index))));
+        assert_eq!((ran.host, ran.controller), (Ok(()), AuthProgress::Authenticated(secret(index))));
         assert_eq!(
             [2, 3].map(|number| hex::encode(&ran.messages[number][16..28])),
             [first, second],
@@ -124,7 +124,7 @@ fn one_direction_ends_without_success2_and_takes_the_previous_secret() {
     let ran = run(one_way(), rotated);
     assert_eq!(
         (ran.host, ran.controller, ran.messages.len()),
-        (Ok(()), Verdict::Authenticated(secret(0)), 4)
+        (Ok(()), AuthProgress::Authenticated(secret(0)), 4)
     );
 }
 
@@ -156,7 +156,7 @@ fn each_mismatch_fails_at_both_ends_with_its_cause() {
     ];
     for (host, controller, at_host, at_controller) in cases {
         let ran = run(host, controller);
-        assert_eq!((ran.host, ran.controller), (Err(at_host), Verdict::Failed(at_controller)));
+        assert_eq!((ran.host, ran.controller), (Err(at_host), AuthProgress::Failed(at_controller)));
     }
 }
 
@@ -168,7 +168,7 @@ fn a_secret_is_of_no_use_under_another_name() {
     {
         assert_eq!(
             run_changed(host, own.clone(), |_, _| {}).controller,
-            Verdict::Failed(AuthError::HostSecret)
+            AuthProgress::Failed(AuthError::HostSecret)
         );
     }
 }
@@ -201,7 +201,7 @@ fn a_changed_byte_of_a_proof_lets_nobody_in() {
                 }
             };
             let ran = run_changed(own.clone(), own.clone(), flip);
-            assert!(ran.host.is_err() && matches!(ran.controller, Verdict::Failed(_)), "{number} {at}");
+            assert!(ran.host.is_err() && matches!(ran.controller, AuthProgress::Failed(_)), "{number} {at}");
         }
     }
 }
@@ -227,10 +227,13 @@ fn messages_out_of_order_and_reflected_challenges_fail_permanently() {
         let mut take = |message: &Vec<u8>| (controller.take(message), controller.give()).0;
         assert_eq!(
             sent.into_iter().map(&mut take).collect::<Vec<_>>().pop(),
-            Some(Verdict::Failed(reason.into()))
+            Some(AuthProgress::Failed(reason.into()))
         );
         assert!(
-            [negotiate, reply, success].map(take).iter().all(|verdict| matches!(verdict, Verdict::Failed(_)))
+            [negotiate, reply, success]
+                .map(take)
+                .iter()
+                .all(|verdict| matches!(verdict, AuthProgress::Failed(_)))
         );
     }
 }

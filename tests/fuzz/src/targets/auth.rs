@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use basalt_nvmf_auth::message::{Body, Message};
 use basalt_nvmf_auth::{
-    AwaitingChallenge, ControllerExchange, Entropy, HostFile, MESSAGE_BYTES_MAX, Parties, Reason, Verdict,
+    AuthProgress, AwaitingChallenge, ControllerExchange, Entropy, HostFile, MESSAGE_BYTES_MAX, Parties,
+    Reason,
 };
 use basalt_nvmf_transport::Nqn;
 
@@ -52,9 +53,9 @@ fn play(mut bytes: &[u8]) -> [bool; 2] {
     let (mut has_failed, mut host_is_in) = (false, false);
     for message in messages.iter().step_by(2) {
         let verdict = controller.take(message);
-        assert!(!has_failed || matches!(verdict, Verdict::Failed(_)), "a failure is permanent");
+        assert!(!has_failed || matches!(verdict, AuthProgress::Failed(_)), "a failure is permanent");
         has_failed = controller.has_failed();
-        host_is_in |= matches!(verdict, Verdict::Authenticated(_));
+        host_is_in |= matches!(verdict, AuthProgress::Authenticated(_));
         if let Some(answer) = controller.give() {
             assert!(answer.len() <= MESSAGE_BYTES_MAX as usize && Message::parse(&answer).is_ok());
         }

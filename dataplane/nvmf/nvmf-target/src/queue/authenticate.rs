@@ -13,7 +13,7 @@ use basalt_clock::Instant;
 use basalt_nvme_wire::{Sgl, Sqe, Status};
 use basalt_nvmf_auth::message::is_negotiate;
 use basalt_nvmf_auth::{
-    AuthCommand, AuthError, ControllerExchange, Entropy, MESSAGE_BYTES_MAX, Parties, Secret, Verdict,
+    AuthCommand, AuthError, AuthProgress, ControllerExchange, Entropy, MESSAGE_BYTES_MAX, Parties, Secret,
 };
 use basalt_nvmf_transport::{CommandId, Nqn};
 use basalt_reactor::{Handle, Lane, Offloaded};
@@ -56,7 +56,7 @@ enum Stage {
     /// The host's next command is awaited.
     Open(ControllerExchange),
     /// The helper thread computes the pending Send.
-    Computing(CommandId, Offloaded<(ControllerExchange, Verdict)>),
+    Computing(CommandId, Offloaded<(ControllerExchange, AuthProgress)>),
     /// The pending Send has failed, and is answered at this time.
     Delayed(CommandId, ControllerExchange, Instant),
 }
@@ -199,14 +199,14 @@ impl Queue {
             Stage::Computing(command, mut work) => {
                 match work.take(self.waker.as_ref().unwrap_or(Waker::noop())) {
                     None => (Stage::Computing(command, work), None),
-                    Some((exchange, Verdict::Continue)) => {
+                    Some((exchange, AuthProgress::Continue)) => {
                         (Stage::Open(exchange), Some((command, Reply::SUCCESS)))
                     }
-                    Some((exchange, Verdict::Authenticated(secret))) => {
+                    Some((exchange, AuthProgress::Authenticated(secret))) => {
                         let reply = self.accept(own, command, secret);
                         (Stage::Open(exchange), reply.map(|reply| (command, reply)))
                     }
-                    Some((exchange, Verdict::Failed(cause))) => {
+                    Some((exchange, AuthProgress::Failed(cause))) => {
                         self.note_failure(own, cause);
                         (Stage::Delayed(command, exchange, now + FAILURE_DELAY), None)
                     }
