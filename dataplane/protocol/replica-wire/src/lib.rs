@@ -27,4 +27,4 @@ pub use repair::{PageOutcome, PageSources, repair_pages};
 pub use scrub::{LOST_AFTER, LOST_PAGES_MAX, SCRUB_BYTES_MAX, ScrubCall, Scrubbed, next_mapped};
 pub use self_checksum::is_self_checksummed;
 pub use skip::skip_unchanged;
-pub use verdict::{Verdict, judge, winning_copy};
+pub use verdict::{VoteResult, judge, winning_copy};

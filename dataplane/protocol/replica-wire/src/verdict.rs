@@ -1,10 +1,10 @@
-//! Verdict over the copies of one page (docs/internals/repair.md).
+//! VoteResult over the copies of one page (docs/internals/repair.md).
 
 use crate::check::PageCheck;
 
 /// Decision on the content of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum VoteResult {
     /// CRC32C of the right content, which at least one copy can read.
     Winner(u32),
     /// The copies contradict each other, and nothing tells which is right.
@@ -15,7 +15,7 @@ pub enum Verdict {
 
 /// Decides between copies of a page that should be equal.
 #[must_use]
-pub fn judge(copies: &[PageCheck]) -> Verdict {
+pub fn judge(copies: &[PageCheck]) -> VoteResult {
     let contents = || copies.iter().filter_map(|copy| copy.content());
     let rank = |content: u32| {
         let votes = contents().filter(|other| *other == content).count();
@@ -26,10 +26,12 @@ pub fn judge(copies: &[PageCheck]) -> Verdict {
     let is_refuted =
         |best| rank(best) == (false, 1, false) && copies.iter().any(|it| it.expected().is_some());
     match contents().max_by_key(|content| rank(*content)) {
-        None => Verdict::Lost,
-        Some(best) if contents().any(|other| other != best && rank(other) == rank(best)) => Verdict::Conflict,
-        Some(best) if is_refuted(best) => Verdict::Conflict,
-        Some(best) => Verdict::Winner(best),
+        None => VoteResult::Lost,
+        Some(best) if contents().any(|other| other != best && rank(other) == rank(best)) => {
+            VoteResult::Conflict
+        }
+        Some(best) if is_refuted(best) => VoteResult::Conflict,
+        Some(best) => VoteResult::Winner(best),
     }
 }
 
@@ -37,13 +39,13 @@ pub fn judge(copies: &[PageCheck]) -> Verdict {
 /// copies that have it, a `content` must have more than half of the votes.
 #[must_use]
 pub fn winning_copy<T: PartialEq>(copies: &[PageCheck], content: impl Fn(usize) -> T) -> Option<usize> {
-    let Verdict::Winner(winner) = judge(copies) else { return None };
+    let VoteResult::Winner(winner) = judge(copies) else { return None };
     let candidates = || (0..copies.len()).filter(|index| copies[*index].content() == Some(winner));
     let votes = |index| candidates().filter(|other| content(*other) == content(index)).count();
     candidates().find(|index| votes(*index) * 2 > candidates().count())
 }
 
-impl Verdict {
+impl VoteResult {
     /// Returns the checksum that a copy is to adopt: its own, if it is unverified and has won. A side of
     /// a conflict that was adopted first would win the next verdict.
     #[must_use]
@@ -73,7 +75,7 @@ impl PageCheck {
 #[cfg(test)]
 mod tests {
     use super::PageCheck::{Bad, Unverified, Verified};
-    use super::Verdict::{Conflict, Lost, Winner};
+    use super::VoteResult::{Conflict, Lost, Winner};
     use super::{judge, winning_copy};
 
     #[test]

@@ -15,7 +15,7 @@ use basalt_lvol::{LogicalVolume, PoolClient, Verifier, VolumeStatus, aligned_par
 use basalt_reactor::Handle;
 use basalt_replica_wire::{
     Call, CallError, Digest, Link, PageCheck, PageHash, PageOutcome, PageSources, Reply, ScrubCall, Scrubbed,
-    Suspects, Verdict, judge, next_mapped, repair_pages, winning_copy,
+    Suspects, VoteResult, judge, next_mapped, repair_pages, winning_copy,
 };
 use futures::future::join_all;
 
@@ -257,7 +257,7 @@ impl PageSources for Repair<'_> {
     async fn settle(&mut self, nth: usize) -> Result<PageOutcome, CallError> {
         Ok(match (self.copies.winner(nth), judge(&self.copies.checks(nth))) {
             (Some(_), _) => PageOutcome::Intact,
-            (None, Verdict::Lost) => PageOutcome::Lost,
+            (None, VoteResult::Lost) => PageOutcome::Lost,
             (None, _) => {
                 PageOutcome::Conflict { has_bad_copy: self.copies.own.checks[nth].content().is_none() }
             }

@@ -7,7 +7,7 @@ use basalt_bdev::IoError;
 use basalt_clock::{mark, planted};
 use basalt_dma::crc32c;
 use basalt_ids::ReplicaId;
-use basalt_replica_wire::{Call, CallError, PageCheck, Reply, ScrubCall, Verdict, judge, winning_copy};
+use basalt_replica_wire::{Call, CallError, PageCheck, Reply, ScrubCall, VoteResult, judge, winning_copy};
 use tracing::warn;
 
 use super::Job;
@@ -281,7 +281,7 @@ fn winner(copies: &[(usize, PageCheck)], contents: &[Content], nth: usize) -> Op
         .unzip();
     let mut winner = winning_copy(&checks, |copy| Content::of(contents, replicas[copy], nth))?;
     let loser = checks.iter().position(
-        |check| matches!(check, PageCheck::Unverified(crc) if judge(&checks) != Verdict::Winner(*crc)),
+        |check| matches!(check, PageCheck::Unverified(crc) if judge(&checks) != VoteResult::Winner(*crc)),
     );
     if let Some(loser) = loser {
         mark!("rot-verified-copy-wins");
