@@ -22,7 +22,7 @@ use basalt_dma::{Buffer, Lent, Payload};
 use basalt_replica_wire::Call;
 
 use crate::queue::{Outcome, Queue};
-use crate::range_lock::{Access, Claim};
+use crate::range_lock::{Access, RangeGuard};
 use crate::shared::{Phase, ReplicaMask, ReplicaSet, Shared, indexes};
 use crate::span::{PAGE_BYTES, Span};
 
@@ -125,11 +125,11 @@ impl Job {
     }
 
     /// Takes the range lock exclusively.
-    pub(crate) fn lock(&self, span: Span) -> impl Future<Output = Result<Claim<'_>, IoError>> {
+    pub(crate) fn lock(&self, span: Span) -> impl Future<Output = Result<RangeGuard<'_>, IoError>> {
         self.lock_as(span, Access::Exclusive)
     }
 
-    async fn lock_as(&self, span: Span, access: Access) -> Result<Claim<'_>, IoError> {
+    async fn lock_as(&self, span: Span, access: Access) -> Result<RangeGuard<'_>, IoError> {
         let mut claim = self.shared().locks.claim(span, access, &self.shared().wake_jobs);
         if !claim.advance() {
             self.wait_for(|_| claim.advance().then_some(Ok(()))).await?;
@@ -230,7 +230,12 @@ impl Job {
     }
 
     /// Waits until a request may go to the replicas, and returns its lock.
-    async fn admit(&self, span: Span, operation: Operation, access: Access) -> Result<Claim<'_>, IoError> {
+    async fn admit(
+        &self,
+        span: Span,
+        operation: Operation,
+        access: Access,
+    ) -> Result<RangeGuard<'_>, IoError> {
         let shared = self.shared();
         let is_held_back =
             || span.end > shared.geometry().size || (operation.modifies() && shared.frozen.load(SeqCst));

@@ -52,7 +52,7 @@ struct Word {
 
 /// Lock request for a span, and its guard once granted. Dropping one that still waits blocks its word
 /// permanently, so only a mirror that has ended may do so.
-pub(crate) struct Claim<'a> {
+pub(crate) struct RangeGuard<'a> {
     lock: &'a RangeLock,
     released: &'a Signal,
     first_page: u64,
@@ -75,12 +75,12 @@ impl RangeLock {
     }
 
     /// Begins a claim on a span that is not empty. `released` is notified whenever another claim may advance.
-    pub(crate) fn claim<'a>(&'a self, span: Span, access: Access, released: &'a Signal) -> Claim<'a> {
+    pub(crate) fn claim<'a>(&'a self, span: Span, access: Access, released: &'a Signal) -> RangeGuard<'a> {
         let span = if span.bytes() > Self::ALL.end - WORD_BYTES { Self::ALL } else { span };
         let (first_page, last_page) = (span.start / PAGE_BYTES, (span.end - 1) / PAGE_BYTES);
         let words = last_page / WORD_PAGES - first_page / WORD_PAGES + 1;
         assert!(words <= WORDS, "a claim must not wrap around to its own first word");
-        Claim {
+        RangeGuard {
             lock: self,
             released,
             first_page,
@@ -101,7 +101,7 @@ impl RangeLock {
     }
 }
 
-impl<'a> Claim<'a> {
+impl<'a> RangeGuard<'a> {
     /// Locks as many words as it can without waiting. True once the whole span is locked.
     pub(crate) fn advance(&mut self) -> bool {
         while self.taken < self.words {
@@ -174,7 +174,7 @@ impl<'a> Claim<'a> {
     }
 }
 
-impl Drop for Claim<'_> {
+impl Drop for RangeGuard<'_> {
     fn drop(&mut self) {
         let mut awaited = false;
         for nth in 0..self.taken {
@@ -243,15 +243,15 @@ mod tests {
         let (lock, signal) = (RangeLock::new(), Signal::default());
         let readers = || [(); 3].map(|()| lock.claim(pages(31, 33), Shared, &signal));
         let mut early = readers();
-        assert!(early.iter_mut().all(Claim::advance));
+        assert!(early.iter_mut().all(RangeGuard::advance));
         assert_eq!(lock.busy().count(), 2, "a drain waits for readers");
         assert!(lock.claim(pages(30, 31), Exclusive, &signal).advance(), "a neighbour does not wait");
         let (mut writer, mut late) = (lock.claim(pages(32, 33), Exclusive, &signal), readers());
-        assert!(!writer.advance() && !late.iter_mut().any(Claim::advance));
+        assert!(!writer.advance() && !late.iter_mut().any(RangeGuard::advance));
         drop(early);
-        assert!(!late.iter_mut().any(Claim::advance) && writer.advance());
+        assert!(!late.iter_mut().any(RangeGuard::advance) && writer.advance());
         drop(writer);
-        assert!(late.iter_mut().all(Claim::advance));
+        assert!(late.iter_mut().all(RangeGuard::advance));
         drop(late);
         assert_eq!(lock.busy().count(), 0);
     }
