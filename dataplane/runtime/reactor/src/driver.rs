@@ -248,7 +248,7 @@ pub struct DiskLock {
     path: PathBuf,
     again: PathBuf,
     read_only: bool,
-    claim: Claim,
+    claim: DiskLockHandle,
 }
 
 /// A disk of the machine that is claimed.
@@ -275,7 +275,7 @@ pub(crate) struct SimulatedClaim {
 
 /// Holder of a claim.
 #[derive(Clone)]
-pub(crate) enum Claim {
+pub(crate) enum DiskLockHandle {
     /// The machine's.
     File(Arc<FileClaim>),
     /// A simulated disk's.
@@ -285,11 +285,11 @@ pub(crate) enum Claim {
 
 impl DiskLock {
     /// Lock on the disk that `again` leads to, whatever becomes of its path.
-    pub(crate) fn new(path: &Path, again: &Path, read_only: bool, claim: Claim) -> Self {
+    pub(crate) fn new(path: &Path, again: &Path, read_only: bool, claim: DiskLockHandle) -> Self {
         Self { path: path.to_owned(), again: again.to_owned(), read_only, claim }
     }
 
-    pub(crate) fn claim(&self) -> &Claim {
+    pub(crate) fn claim(&self) -> &DiskLockHandle {
         &self.claim
     }
 
@@ -303,9 +303,9 @@ impl DiskLock {
     #[must_use]
     pub fn metadata(&self) -> Option<Metadata> {
         match &self.claim {
-            Claim::File(claim) => claim.file.metadata().ok(),
+            DiskLockHandle::File(claim) => claim.file.metadata().ok(),
             #[cfg(feature = "testing")]
-            Claim::Simulated(_) => None,
+            DiskLockHandle::Simulated(_) => None,
         }
     }
 
@@ -324,7 +324,7 @@ impl DiskLock {
     /// file system.
     pub fn allocate(&self, bytes: u64) -> Result<(), DiskError> {
         match &self.claim {
-            Claim::File(claim) if !self.read_only => crate::real::allocate(&claim.file, bytes),
+            DiskLockHandle::File(claim) if !self.read_only => crate::real::allocate(&claim.file, bytes),
             _ => Ok(()),
         }
     }

@@ -13,8 +13,8 @@ use super::open::{self, Fua};
 use super::operation::{DiskProperties, Operation, Step};
 use super::threads::ThreadEngine;
 use crate::driver::{
-    Claim, DiskCompletion, DiskError, DiskId, DiskInfo, DiskKind, DiskLock, DiskOperation, DiskOptions,
-    DiskRequest, Errno, FileClaim, Progress,
+    DiskCompletion, DiskError, DiskId, DiskInfo, DiskKind, DiskLock, DiskLockHandle, DiskOperation,
+    DiskOptions, DiskRequest, Errno, FileClaim, Progress,
 };
 
 /// Operations under way on one driver. Beyond it `submit` hands requests back.
@@ -115,7 +115,7 @@ impl Disks {
         // The descriptor's own name leads to the file that is open, also when it has another path by now, or
         // none.
         let again = PathBuf::from(format!("/proc/self/fd/{}", claim.file.as_raw_fd()));
-        Ok(DiskLock::new(path, &again, options.read_only, Claim::File(Arc::new(claim))))
+        Ok(DiskLock::new(path, &again, options.read_only, DiskLockHandle::File(Arc::new(claim))))
     }
 
     pub(super) fn open(&mut self, path: &Path, options: &DiskOptions) -> Result<DiskInfo, DiskError> {
@@ -127,7 +127,7 @@ impl Disks {
     /// The kernel holds what is being written, and so the open file that holds the claim.
     pub(super) fn open_locked(&mut self, lock: &DiskLock) -> Result<DiskInfo, DiskError> {
         #[allow(irrefutable_let_patterns, reason = "the feature `testing` adds a variant")]
-        let Claim::File(claim) = lock.claim() else { return Err(DiskError::NotADisk) };
+        let DiskLockHandle::File(claim) = lock.claim() else { return Err(DiskError::NotADisk) };
         let file = claim.file.try_clone().map_err(|error| open::cause(&error))?;
         self.add(file, lock.read_only(), Some(Arc::clone(claim)), Arc::clone(&claim.syncs))
     }

@@ -11,8 +11,8 @@ use basalt_dma::Payload;
 use super::medium::{Change, Medium};
 use super::world::{Event, NodeId, State};
 use crate::driver::{
-    Claim, DiskCompletion, DiskError, DiskId, DiskInfo, DiskKind, DiskLock, DiskOperation, DiskOptions,
-    DiskRequest, SimulatedClaim,
+    DiskCompletion, DiskError, DiskId, DiskInfo, DiskKind, DiskLock, DiskLockHandle, DiskOperation,
+    DiskOptions, DiskRequest, SimulatedClaim,
 };
 
 /// A probability.
@@ -219,7 +219,7 @@ impl Disks {
         let claim = claim_for(incarnation);
         disk.claim = Arc::downgrade(&claim);
         disk.medium.forgive();
-        Ok(DiskLock::new(path, path, options.read_only, Claim::Simulated(claim)))
+        Ok(DiskLock::new(path, path, options.read_only, DiskLockHandle::Simulated(claim)))
     }
 
     /// Makes a disk, or makes it longer, where the options say so.
@@ -242,7 +242,9 @@ impl Disks {
     ) -> Result<DiskInfo, DiskError> {
         let options = DiskOptions { read_only: lock.read_only(), ..DiskOptions::default() };
         let info = self.open(node, driver, lock.path(), &options)?;
-        if let (Claim::Simulated(claim), Some(disk)) = (lock.claim(), self.open_disk(driver, info.id)) {
+        if let (DiskLockHandle::Simulated(claim), Some(disk)) =
+            (lock.claim(), self.open_disk(driver, info.id))
+        {
             disk.claim = Arc::clone(claim);
         }
         Ok(info)
