@@ -11,7 +11,7 @@ use smoltcp::wire::{TcpControl, TcpSeqNumber};
 
 use super::LOGIN_BYTES_MAX;
 use super::ethernet::{Header, Incoming, Kind};
-use super::owners::Claim;
+use super::owners::BucketRef;
 use super::synthetic::{Bare, without_fin};
 use crate::kernel::SocketMemory;
 
@@ -93,14 +93,19 @@ pub(super) struct Connection {
     probe_at: Instant,
     /// Limit until the login.
     pub(super) allowance: Option<Allowance>,
-    _claim: Claim,
+    _claim: BucketRef,
     /// Buffers of the socket in `set`, which is dropped first.
     _memory: SocketMemory,
 }
 
 impl Connection {
     /// A connection that awaits `syn`; `None` if its buffers cannot be mapped.
-    pub(super) fn new(now: Instant, syn: &Incoming<'_>, claim: Claim, scheduled: &ReadyList) -> Option<Self> {
+    pub(super) fn new(
+        now: Instant,
+        syn: &Incoming<'_>,
+        claim: BucketRef,
+        scheduled: &ReadyList,
+    ) -> Option<Self> {
         let memory = SocketMemory::map(BUFFER_BYTES).ok()?;
         #[allow(unsafe_code, reason = "smoltcp borrows buffers that lie beside it")]
         // SAFETY: only the socket gets the buffers. It stays in `set`, which is dropped before the memory.

@@ -20,7 +20,7 @@ use smoltcp::wire::HardwareAddress;
 use self::connection::{Connection, Ingress, Phase};
 pub use self::ethernet::Transmit;
 use self::ethernet::{Header, Incoming, Kind, Link};
-use self::owners::Claim;
+use self::owners::BucketRef;
 pub use self::owners::Owners;
 pub use self::socket::{Backlog, Socket};
 
@@ -163,7 +163,7 @@ impl Stack {
         }
     }
 
-    fn open(&mut self, now: Instant, syn: &Incoming<'_>, claim: Claim) {
+    fn open(&mut self, now: Instant, syn: &Incoming<'_>, claim: BucketRef) {
         if self.half_open.len() == HALF_OPEN_MAX
             && let Some(oldest) = self.half_open.pop_front()
         {

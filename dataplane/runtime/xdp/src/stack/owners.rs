@@ -13,7 +13,7 @@ pub struct Owners(Box<[AtomicU32]>);
 const ONE_CLAIM: u32 = 1 << 16;
 
 /// Reference to a bucket, which keeps it with its stack.
-pub(super) struct Claim {
+pub(super) struct BucketRef {
     owners: Arc<Owners>,
     flow: u64,
 }
@@ -26,14 +26,14 @@ impl Default for Owners {
 
 impl Owners {
     /// Claims a flow for `stack`, or returns the other stack that has it.
-    pub(super) fn claim(self: &Arc<Self>, flow: u64, stack: u16) -> Result<Claim, u16> {
+    pub(super) fn claim(self: &Arc<Self>, flow: u64, stack: u16) -> Result<BucketRef, u16> {
         let owner = |bucket: u32| (bucket & 0xffff) as u16;
         let claimed = |bucket| match bucket {
             ..ONE_CLAIM => Some(ONE_CLAIM + u32::from(stack)),
             _ => (owner(bucket) == stack).then_some(bucket + ONE_CLAIM),
         };
         self.bucket(flow).fetch_update(Relaxed, Relaxed, claimed).map_err(owner)?;
-        Ok(Claim { owners: Arc::clone(self), flow })
+        Ok(BucketRef { owners: Arc::clone(self), flow })
     }
 
     /// Fibonacci hashing.
@@ -42,7 +42,7 @@ impl Owners {
     }
 }
 
-impl Drop for Claim {
+impl Drop for BucketRef {
     fn drop(&mut self) {
         self.owners.bucket(self.flow).fetch_sub(ONE_CLAIM, Relaxed);
     }
