@@ -45,7 +45,7 @@ pub(super) struct Request {
 
 /// Meaning of a completion for its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Disposition {
     Done(Result<(), Errno>),
     /// The rest of the range needs another command.
     Continue,
@@ -99,18 +99,18 @@ impl Request {
     }
 
     /// Applies the status of the last command.
-    pub(super) fn complete(&mut self, status: Status) -> Verdict {
+    pub(super) fn complete(&mut self, status: Status) -> Disposition {
         let done = u64::from(self.command_bytes());
         match status.bare() {
             Status::SUCCESS if done < self.bytes => {
                 self.offset += done;
                 self.bytes -= done;
-                Verdict::Continue
+                Disposition::Continue
             }
-            Status::SUCCESS => Verdict::Done(Ok(())),
-            Status::CAPACITY_EXCEEDED => Verdict::Done(Err(Errno::NOSPC)),
+            Status::SUCCESS => Disposition::Done(Ok(())),
+            Status::CAPACITY_EXCEEDED => Disposition::Done(Err(Errno::NOSPC)),
             // Never EINVAL or ENOSYS: `lo_req_flush` and `fuse_fsync` give them other meanings.
-            _ => Verdict::Done(Err(Errno::IO)),
+            _ => Disposition::Done(Err(Errno::IO)),
         }
     }
 

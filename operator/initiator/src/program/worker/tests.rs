@@ -23,7 +23,7 @@ use basalt_reactor::{Progress, Reactor, ReactorOptions};
 use rustix::io::Errno;
 use uuid::Uuid;
 
-use super::request::{Operation, Request, Verdict};
+use super::request::{Disposition, Operation, Request};
 use super::{Volume, Wanted};
 
 const NQN: &str = "nqn.2026-01.io.basalt:volume";
@@ -237,9 +237,9 @@ fn commands_keep_their_flags_and_long_ranges_are_cut() {
     assert!(ReadWrite::parse(&request(Operation::Write { fua: true }, 512).command(9).sqe).fua);
     let mut zeroes = request(Operation::WriteZeroes { deallocate: true, fua: true }, 64 << 20);
     for (first, count, verdict) in [
-        (1, 65_535, Verdict::Continue),
-        (65_536, 65_536, Verdict::Continue),
-        (131_072, 1, Verdict::Done(Ok(()))),
+        (1, 65_535, Disposition::Continue),
+        (65_536, 65_536, Disposition::Continue),
+        (131_072, 1, Disposition::Done(Ok(()))),
     ] {
         let expected = ReadWrite { deallocate: true, fua: true, ..ReadWrite::new(first, count) };
         assert_eq!(ReadWrite::parse(&zeroes.command(9).sqe), expected);
@@ -247,6 +247,6 @@ fn commands_keep_their_flags_and_long_ranges_are_cut() {
     }
     assert_eq!(
         request(WRITE, 512).complete(Status::CAPACITY_EXCEEDED.dnr()),
-        Verdict::Done(Err(Errno::NOSPC))
+        Disposition::Done(Err(Errno::NOSPC))
     );
 }

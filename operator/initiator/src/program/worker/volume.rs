@@ -21,7 +21,7 @@ use rustix::io::Errno;
 use slab::Slab;
 
 use super::messages::{Report, Wanted};
-use super::request::{NSID, Request, Verdict};
+use super::request::{Disposition, NSID, Request};
 use crate::kernel::{DEPTH, Geometry, TRANSFER_BYTES_MAX};
 
 /// Keep alive timeout, as Linux's default. A silent target is noticed after one and a half of it.
@@ -145,9 +145,9 @@ impl Volume {
     fn conclude(&mut self, outcome: Outcome) {
         let mut request = self.in_flight.remove(usize::try_from(outcome.tag).unwrap_or(usize::MAX));
         request.take_back(outcome.payload);
-        match outcome.result.map_or(Verdict::Done(Err(Errno::IO)), |cqe| request.complete(cqe.status())) {
-            Verdict::Done(result) => self.finished.push_back((request, result)),
-            Verdict::Continue => self.submit(request),
+        match outcome.result.map_or(Disposition::Done(Err(Errno::IO)), |cqe| request.complete(cqe.status())) {
+            Disposition::Done(result) => self.finished.push_back((request, result)),
+            Disposition::Continue => self.submit(request),
         }
     }
 
