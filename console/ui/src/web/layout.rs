@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use maud::{DOCTYPE, Markup, html};
 
-use super::overview::Verdict;
+use super::overview::HealthSummary;
 use crate::monitor::State;
 
 /// Sections with their links, in the order of their keys.
@@ -85,7 +85,7 @@ fn sections(state: &State) -> impl Iterator<Item = (&'static str, &'static str)>
 }
 
 fn header(state: &State, section: &str) -> Markup {
-    let verdict = Verdict::of(state);
+    let verdict = HealthSummary::of(state);
     html! {
         header #top {
             a.brand href="./" { img src="icon.svg" alt="" width="22" height="22"; "Basalt" }

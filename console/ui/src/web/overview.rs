@@ -19,14 +19,14 @@ const CARD_LINES_MAX: usize = 4;
 const EVENTS_MAX: usize = 5;
 
 /// Answer to "is it all right".
-pub(super) struct Verdict {
+pub(super) struct HealthSummary {
     pub(super) tone: &'static str,
     /// Short form, for the header.
     pub(super) label: String,
     headline: &'static str,
 }
 
-impl Verdict {
+impl HealthSummary {
     pub(super) fn of(state: &State) -> Self {
         let count = state.findings.iter().filter(|finding| finding.severity != Severity::Progress).count();
         let (problems, healthy) = (counted(count, "problem"), "Healthy".to_owned());
@@ -196,7 +196,7 @@ fn markdown(text: &str) -> Markup {
 }
 
 fn verdict(state: &State) -> Markup {
-    let verdict = Verdict::of(state);
+    let verdict = HealthSummary::of(state);
     let mark = match verdict.tone {
         "good" | "busy" => "M7 12.5l3.3 3.3L17 9",
         "idle" => "M7 12h.01M12 12h.01M17 12h.01",
