@@ -10,7 +10,7 @@ const LIST: &str = include_str!("../open-findings.txt");
 
 /// Verdict on a report, in the light of the list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RunOutcome {
     /// No violation, and none was expected.
     Passed,
     /// Violation that is not on the list.
@@ -22,14 +22,14 @@ pub enum Verdict {
 }
 
 /// Judges a report.
-pub fn verdict(report: &Report) -> Verdict {
+pub fn verdict(report: &Report) -> RunOutcome {
     match (listed(report.scenario, report.seed), &report.violation) {
-        (false, None) => Verdict::Passed,
-        (true, None) => Verdict::Mended,
+        (false, None) => RunOutcome::Passed,
+        (true, None) => RunOutcome::Mended,
         (true, Some(Violation::Stuck { .. } | Violation::Invariant { invariant: REDUNDANCY, .. })) => {
-            Verdict::Open
+            RunOutcome::Open
         }
-        (_, Some(_)) => Verdict::Failed,
+        (_, Some(_)) => RunOutcome::Failed,
     }
 }
 

@@ -48,7 +48,7 @@ pub struct Call<O, A> {
 
 /// Result of the search.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Linearizability {
     /// An order exists.
     Linearizable,
     /// No order exists; `stuck` is the index of the operation (into the given history) whose return no order
@@ -173,7 +173,11 @@ struct Step<S> {
 }
 
 /// Searches for an order of `history` that `model` explains, in at most `steps_max` steps.
-pub fn check<M: Model>(model: &M, history: &[Call<M::Operation, M::Answer>], steps_max: u64) -> Verdict {
+pub fn check<M: Model>(
+    model: &M,
+    history: &[Call<M::Operation, M::Answer>],
+    steps_max: u64,
+) -> Linearizability {
     let mut list = List::new(history);
     let mut open = history.iter().filter(|call| call.returned.is_some()).count();
     let mut state = model.initial();
@@ -185,7 +189,7 @@ pub fn check<M: Model>(model: &M, history: &[Call<M::Operation, M::Answer>], ste
     let (mut at, mut choice) = (list.first(), 0);
     for _ in 0..steps_max {
         if open == 0 {
-            return Verdict::Linearizable;
+            return Linearizability::Linearizable;
         }
         let node = list.nodes[at];
         if at == HEAD || node.is_return {
@@ -194,7 +198,7 @@ pub fn check<M: Model>(model: &M, history: &[Call<M::Operation, M::Answer>], ste
                 (explained, stuck) = (order.len(), node.call);
             }
             let Some(undone) = order.pop() else {
-                return Verdict::Violation { stuck, explained };
+                return Linearizability::Violation { stuck, explained };
             };
             let call = list.nodes[undone.node].call;
             state = undone.before;
@@ -220,7 +224,7 @@ pub fn check<M: Model>(model: &M, history: &[Call<M::Operation, M::Answer>], ste
         list.lift(at);
         (at, choice) = (list.first(), 0);
     }
-    Verdict::Undecided { steps: steps_max }
+    Linearizability::Undecided { steps: steps_max }
 }
 
 #[cfg(test)]
@@ -269,7 +273,7 @@ mod tests {
         Call { client: 0, operation, called, returned }
     }
 
-    fn verdict(history: &[Call<Ask, u32>]) -> Verdict {
+    fn verdict(history: &[Call<Ask, u32>]) -> Linearizability {
         check(&Register, history, 100_000)
     }
 
@@ -277,14 +281,14 @@ mod tests {
     fn overlapping_operations_may_take_either_order() {
         for seen in [0, 7] {
             let history = [call(Ask::Write(7), 0, Some((3, 0))), call(Ask::Read, 1, Some((2, seen)))];
-            assert_eq!(verdict(&history), Verdict::Linearizable);
+            assert_eq!(verdict(&history), Linearizability::Linearizable);
         }
     }
 
     #[test]
     fn a_stale_read_is_refused() {
         let history = [call(Ask::Write(7), 0, Some((1, 0))), call(Ask::Read, 2, Some((3, 0)))];
-        assert_eq!(verdict(&history), Verdict::Violation { stuck: 1, explained: 1 });
+        assert_eq!(verdict(&history), Linearizability::Violation { stuck: 1, explained: 1 });
     }
 
     #[test]
@@ -294,15 +298,15 @@ mod tests {
             call(Ask::Read, 1, Some((2, 1))),
             call(Ask::Read, 3, Some((4, 0))),
         ];
-        assert!(matches!(verdict(&history), Verdict::Violation { .. }));
+        assert!(matches!(verdict(&history), Linearizability::Violation { .. }));
     }
 
     #[test]
     fn a_lost_acknowledged_write_is_refused_and_a_lost_unknown_one_is_not() {
         let lost = [call(Ask::Write(1), 0, Some((1, 0))), call(Ask::Read, 4, Some((5, 0)))];
-        assert!(matches!(verdict(&lost), Verdict::Violation { .. }));
+        assert!(matches!(verdict(&lost), Linearizability::Violation { .. }));
         let unknown = [call(Ask::Write(1), 0, None), call(Ask::Read, 4, Some((5, 0)))];
-        assert_eq!(verdict(&unknown), Verdict::Linearizable);
+        assert_eq!(verdict(&unknown), Linearizability::Linearizable);
     }
 
     #[test]
@@ -312,20 +316,20 @@ mod tests {
             call(Ask::Read, 1, Some((2, 0))),
             call(Ask::Read, 3, Some((4, 1))),
         ];
-        assert_eq!(verdict(&late), Verdict::Linearizable);
+        assert_eq!(verdict(&late), Linearizability::Linearizable);
         let flicker = [
             call(Ask::Write(1), 0, None),
             call(Ask::Read, 1, Some((2, 1))),
             call(Ask::Read, 3, Some((4, 0))),
         ];
-        assert!(matches!(verdict(&flicker), Verdict::Violation { .. }));
+        assert!(matches!(verdict(&flicker), Linearizability::Violation { .. }));
     }
 
     #[test]
     fn an_operation_that_is_applied_twice_is_refused() {
         // Two swaps from 0 both succeeded, though no operation restored the 0.
         let history = [call(Ask::Swap(0, 1), 0, Some((3, 1))), call(Ask::Swap(0, 2), 1, Some((2, 1)))];
-        assert!(matches!(verdict(&history), Verdict::Violation { .. }));
+        assert!(matches!(verdict(&history), Linearizability::Violation { .. }));
     }
 
     #[test]
@@ -336,21 +340,21 @@ mod tests {
                 call(Ask::Read, 2, Some((3, seen))),
                 call(Ask::Read, 4, Some((5, seen))),
             ];
-            assert_eq!(verdict(&history), Verdict::Linearizable);
+            assert_eq!(verdict(&history), Linearizability::Linearizable);
         }
         let history = [
             call(Ask::Either(4, 5), 0, Some((1, 0))),
             call(Ask::Read, 2, Some((3, 4))),
             call(Ask::Read, 4, Some((5, 5))),
         ];
-        assert!(matches!(verdict(&history), Verdict::Violation { .. }));
+        assert!(matches!(verdict(&history), Linearizability::Violation { .. }));
     }
 
     #[test]
     fn the_bound_ends_the_search() {
         let history = [call(Ask::Write(1), 0, Some((1, 0)))];
-        assert_eq!(check(&Register, &history, 0), Verdict::Undecided { steps: 0 });
-        assert_eq!(check(&Register, &[], 1), Verdict::Linearizable);
+        assert_eq!(check(&Register, &history, 0), Linearizability::Undecided { steps: 0 });
+        assert_eq!(check(&Register, &[], 1), Linearizability::Linearizable);
     }
 
     /// Runs random operations against a real register, each at a random point between its call and its
@@ -416,7 +420,7 @@ mod tests {
     fn histories_of_a_real_register_are_linearizable() {
         for seed in 0..50 {
             let history = random_history(seed, 300);
-            assert_eq!(check(&Register, &history, 1_000_000), Verdict::Linearizable, "seed {seed}");
+            assert_eq!(check(&Register, &history, 1_000_000), Linearizability::Linearizable, "seed {seed}");
         }
     }
 
@@ -431,7 +435,7 @@ mod tests {
                 .last();
             forged.unwrap().1 = 99;
             let verdict = check(&Register, &history, 1_000_000);
-            assert!(matches!(verdict, Verdict::Violation { .. }), "seed {seed}: {verdict:?}");
+            assert!(matches!(verdict, Linearizability::Violation { .. }), "seed {seed}: {verdict:?}");
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use basalt_simulator::batch::{self, Batch, Summary};
 use basalt_simulator::catalogue::{self, Group};
-use basalt_simulator::findings::{self, Verdict};
+use basalt_simulator::findings::{self, RunOutcome};
 use basalt_simulator::replication::everything;
 use basalt_simulator::run::{self, Pair, Report, Scenario, Seed};
 use basalt_simulator::{planted, scenario};
@@ -130,9 +130,9 @@ fn run_seeds(args: &RunArgs) -> ExitCode {
     let summary = batch::run(&batch, |report| {
         ended += 1;
         let verdict = findings::verdict(report);
-        open += u64::from(verdict == Verdict::Open);
-        mended.extend((verdict == Verdict::Mended).then_some(report.seed));
-        if verdict == Verdict::Failed {
+        open += u64::from(verdict == RunOutcome::Open);
+        mended.extend((verdict == RunOutcome::Mended).then_some(report.seed));
+        if verdict == RunOutcome::Failed {
             failures += 1;
             match (failures <= FAILURES_TOLD, &report.violation) {
                 (true, _) => tell_failure(report, None),

@@ -3,7 +3,7 @@
 use crate::control::objects::{Ask, Key, Object, Owner, Seen, Token, Told, Why};
 use crate::control::requests::Pending;
 use crate::history::{History, OperationId};
-use crate::linearize::{self, Verdict};
+use crate::linearize::{self, Linearizability};
 use crate::run::Violation;
 use basalt_clock::{Random, SeededRandom};
 use basalt_core::{ClientRequest, Read, ReadResult, Reply, RequestError};
@@ -265,8 +265,8 @@ impl Workload {
     pub fn check(&self) -> Result<(), Violation> {
         for (key, calls) in self.history.per_key() {
             match linearize::check(&Object, &calls, STEPS_MAX) {
-                Verdict::Linearizable => {}
-                Verdict::Violation { stuck, explained } => {
+                Linearizability::Linearizable => {}
+                Linearizability::Violation { stuck, explained } => {
                     let call = &calls[stuck];
                     let before: Vec<String> = calls[..=stuck]
                         .iter()
@@ -285,7 +285,7 @@ impl Workload {
                     );
                     return Err(Violation::NotLinearizable { key: format!("{key:?}"), detail });
                 }
-                Verdict::Undecided { steps } => {
+                Linearizability::Undecided { steps } => {
                     return Err(Violation::Undecided { key: format!("{key:?}"), steps });
                 }
             }

@@ -252,7 +252,7 @@ fn change(state: &Present, ask: &Ask) -> (Result<Option<VolumeId>, Why>, Present
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::linearize::{Call, Verdict, check};
+    use crate::linearize::{Call, Linearizability, check};
 
     fn id(number: u128) -> VolumeId {
         VolumeId::from_random(number)
@@ -263,7 +263,7 @@ mod tests {
     }
 
     /// One client's operations, one after the other.
-    fn sequential(steps: &[(Ask, Told)]) -> Verdict {
+    fn sequential(steps: &[(Ask, Told)]) -> Linearizability {
         let history: Vec<Call<Ask, Told>> = steps
             .iter()
             .zip(0..)
@@ -297,7 +297,7 @@ mod tests {
             (create(8), Told::Done(Some(id(2)))),
             (Ask::Read, seen(2, 8, false)),
         ];
-        assert_eq!(sequential(&life), Verdict::Linearizable);
+        assert_eq!(sequential(&life), Linearizability::Linearizable);
     }
 
     #[test]
@@ -317,13 +317,13 @@ mod tests {
         ];
         let other_identity = [(create(5), Told::Done(Some(id(1)))), (Ask::Read, seen(2, 5, false))];
         for bad in [&lost_update[..], &created_twice, &vanished, &back_from_the_dead, &other_identity] {
-            assert!(matches!(sequential(bad), Verdict::Violation { .. }), "{bad:?}");
+            assert!(matches!(sequential(bad), Linearizability::Violation { .. }), "{bad:?}");
         }
     }
 
     #[test]
     fn a_refusal_for_want_of_room_changes_nothing() {
         let history = [(create(5), Told::Refused(Why::Elsewhere)), (Ask::Read, Told::Seen(None))];
-        assert_eq!(sequential(&history), Verdict::Linearizable);
+        assert_eq!(sequential(&history), Linearizability::Linearizable);
     }
 }
