@@ -3,7 +3,7 @@
 use anyhow::{Context, bail};
 use basalt_client::{Client, ClusterStatus, MemberInfo};
 use basalt_model::{
-    Claim, Drain, Mutation, Node, NodeName, Placement, PoolHealth, PoolObserved, Snapshot, Volume,
+    CommittedSpace, Drain, Mutation, Node, NodeName, Placement, PoolHealth, PoolObserved, Snapshot, Volume,
     VolumeName, VolumeState,
 };
 use basalt_problems::{Finding, Records, read_operations, some_of};
@@ -118,7 +118,7 @@ pub(crate) async fn nodes(client: &Client, name: Option<String>, format: Format)
                 .iter()
                 .filter(|volume| volume.placements().any(|at| *at == placement))
                 .collect::<Vec<_>>();
-            let mut claim = Claim::default();
+            let mut claim = CommittedSpace::default();
             here.iter().for_each(|volume| claim.add(volume.claim()));
             let kept = snapshots.iter().filter(|snapshot| snapshot.placements().any(|at| *at == placement));
             kept.for_each(|snapshot| claim.add(snapshot.claim()));

@@ -3,8 +3,8 @@
 
 use basalt_crds::share;
 use basalt_model::{
-    Claim, Cores, DiskHealth, IoLimits, Node, PathObserved, Placement, PoolObserved, Problem, ReclaimPolicy,
-    ReplicaView, Snapshot, Volume, VolumeState,
+    CommittedSpace, Cores, DiskHealth, IoLimits, Node, PathObserved, Placement, PoolObserved, Problem,
+    ReclaimPolicy, ReplicaView, Snapshot, Volume, VolumeState,
 };
 use serde_json::{Value, json};
 
@@ -184,7 +184,7 @@ pub(crate) fn node(node: &Node, volumes: &[Volume], snapshots: &[Snapshot]) -> V
     });
     let pools = node.spec.pools.iter().map(|(name, spec)| {
         let place = Placement { node: node.name.clone(), pool: name.clone() };
-        let mut claim = Claim::default();
+        let mut claim = CommittedSpace::default();
         let on_it = here.clone().filter(|volume| volume.placements().any(|at| *at == place));
         on_it.for_each(|volume| claim.add(volume.claim()));
         let kept = kept.clone().filter(|snapshot| snapshot.placements().any(|at| *at == place));

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use basalt_client::Client;
 use basalt_crds::{OWNER_UID_ANNOTATION, Snapshot, StorageNode, Volume};
-use basalt_model::recovery::{Item, Object, Plan, Request, Verdict};
+use basalt_model::recovery::{Item, Object, Plan, RecoveryOutcome, Request};
 use basalt_model::{NodeName, VolumeId};
 use kube::ResourceExt as _;
 use kube::api::{Api, ListParams};
@@ -182,15 +182,15 @@ fn show(plan: &Plan, format: Format, dry_run: bool) -> anyhow::Result<()> {
 
 fn decision(Item { id, name, verdict, .. }: &Item) -> String {
     match verdict {
-        Verdict::Recovered => "recovered".to_owned(),
-        Verdict::NeedsChoice => {
+        RecoveryOutcome::Recovered => "recovered".to_owned(),
+        RecoveryOutcome::NeedsChoice => {
             format!(
                 "not served: a replica that may be the newest is missing\nkubectl basalt volume recover {name} --from NODE --accept-loss"
             )
         }
-        Verdict::DataMissing => "not served: its data was not found".to_owned(),
-        Verdict::Released => format!("released as {id}"),
-        Verdict::Deleted => format!("in the trash as {id}"),
-        Verdict::NotFound => "not recovered: no node knows it".to_owned(),
+        RecoveryOutcome::DataMissing => "not served: its data was not found".to_owned(),
+        RecoveryOutcome::Released => format!("released as {id}"),
+        RecoveryOutcome::Deleted => format!("in the trash as {id}"),
+        RecoveryOutcome::NotFound => "not recovered: no node knows it".to_owned(),
     }
 }

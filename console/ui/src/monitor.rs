@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use basalt_client::{ClusterStatus, Event, MemberInfo};
 use basalt_model::{
-    Claim, Node, NodeName, Placement, RunningTime, Snapshot, SpaceUse, TrashItem, Volume, VolumeId,
+    CommittedSpace, Node, NodeName, Placement, RunningTime, Snapshot, SpaceUse, TrashItem, Volume, VolumeId,
     VolumeState,
 };
 use tokio::sync::Notify;
@@ -92,7 +92,7 @@ pub(crate) struct Table<T> {
 /// Contents of a pool.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct PoolLoad {
-    pub(crate) claim: Claim,
+    pub(crate) claim: CommittedSpace,
     pub(crate) replicas: usize,
 }
 

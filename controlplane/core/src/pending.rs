@@ -2,7 +2,7 @@
 
 use crate::api::{Read, ReplyTo};
 use basalt_clock::Instant;
-use basalt_model::{Claim, MemberId, NodeName, Placement, RequestId, Revision, VolumeId};
+use basalt_model::{CommittedSpace, MemberId, NodeName, Placement, RequestId, Revision, VolumeId};
 use std::collections::BTreeMap;
 
 /// Reason why a command was proposed.
@@ -55,7 +55,7 @@ pub(crate) struct Proposal {
     pub(crate) deadline: Instant,
     pub(crate) purpose: Purpose,
     /// Space of pools that the command will take.
-    pub(crate) reserved: Vec<(Placement, Claim)>,
+    pub(crate) reserved: Vec<(Placement, CommittedSpace)>,
 }
 
 /// Proposals in flight, by log index.
@@ -112,8 +112,8 @@ impl Proposals {
     }
 
     /// Returns the pool space that the proposals in flight will claim.
-    pub(crate) fn reserved(&self) -> BTreeMap<Placement, Claim> {
-        let mut reserved: BTreeMap<Placement, Claim> = BTreeMap::new();
+    pub(crate) fn reserved(&self) -> BTreeMap<Placement, CommittedSpace> {
+        let mut reserved: BTreeMap<Placement, CommittedSpace> = BTreeMap::new();
         for (placement, claim) in self.by_index.values().flat_map(|proposal| proposal.reserved.clone()) {
             reserved.entry(placement).or_default().add(claim);
         }

@@ -5,8 +5,8 @@ use crate::member::Member;
 use crate::pending::{Batch, PendingRead, Proposal, Purpose, Topic};
 use basalt_clock::{mark, planted};
 use basalt_model::{
-    Body, Claim, Command, MemberId, Mutation, Outcome, Placement, Receipt, Refusal, RequestId, RequestKey,
-    Revision, VolumeId,
+    Body, Command, CommittedSpace, MemberId, Mutation, Outcome, Placement, Receipt, Refusal,
+    RequestId, RequestKey, Revision, VolumeId,
 };
 use basalt_raft::{Disk, ProposeError};
 use fnv::FnvHasher;
@@ -92,7 +92,7 @@ impl<D: Disk> Member<D> {
         &mut self,
         key: RequestKey,
         body: Body,
-        reserved: Vec<(Placement, Claim)>,
+        reserved: Vec<(Placement, CommittedSpace)>,
         reply_to: ReplyTo,
     ) {
         let purpose = Purpose::Client { id: key.id.clone(), digest: key.digest, reply_to: vec![reply_to] };
@@ -116,7 +116,7 @@ impl<D: Disk> Member<D> {
         key: Option<RequestKey>,
         body: Body,
         purpose: Purpose,
-        reserved: Vec<(Placement, Claim)>,
+        reserved: Vec<(Placement, CommittedSpace)>,
     ) -> Result<(), ProposeError> {
         let command = Command::new(self.now.wall, key, body);
         let bytes = command.encode().map_err(|error| {

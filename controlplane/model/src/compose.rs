@@ -9,7 +9,7 @@ use crate::placement::{self, Demand, NoFit, Placement, Request, Selector, Servic
 use crate::refusal::Refusal;
 use crate::replication::{LinkKey, ReplicaRefusal};
 use crate::snapshot::Snapshot;
-use crate::space::Claim;
+use crate::space::CommittedSpace;
 use crate::state::{Member, State};
 use crate::volume::{Volume, VolumeIdentity, VolumeSpec};
 use basalt_clock::Random;
@@ -24,7 +24,7 @@ pub struct Composed {
     /// Body of the command.
     pub body: Body,
     /// Space that the command will take, by pool.
-    pub reserved: Vec<(Placement, Claim)>,
+    pub reserved: Vec<(Placement, CommittedSpace)>,
 }
 
 impl From<Body> for Composed {
@@ -43,7 +43,7 @@ impl State {
     pub fn compose(
         &self,
         me: &Member,
-        reserved: &BTreeMap<Placement, Claim>,
+        reserved: &BTreeMap<Placement, CommittedSpace>,
         random: &mut dyn Random,
         mutation: &Mutation,
     ) -> Result<Composed, Refusal> {
@@ -183,7 +183,7 @@ fn new_member(
 
 pub(crate) fn create_volume(
     state: &State,
-    reserved: &BTreeMap<Placement, Claim>,
+    reserved: &BTreeMap<Placement, CommittedSpace>,
     random: &mut dyn Random,
     name: VolumeName,
     uid: Option<ObjectUid>,
@@ -274,7 +274,7 @@ fn source_of<'a>(state: &'a State, name: &SnapshotName) -> Result<&'a Snapshot, 
 /// Search for the pools of a new volume.
 struct Search<'a> {
     state: &'a State,
-    reserved: &'a BTreeMap<Placement, Claim>,
+    reserved: &'a BTreeMap<Placement, CommittedSpace>,
     arrivals: Arrivals,
     spec: &'a VolumeSpec,
     /// True if the request has stated no count.

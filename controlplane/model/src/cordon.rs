@@ -84,12 +84,12 @@ pub struct Presence {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CordonReview {
     pub(crate) presence: Presence,
-    pub(crate) verdicts: Vec<Verdict>,
+    pub(crate) verdicts: Vec<CordonTransition>,
 }
 
 /// Next state of one cordon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Verdict {
+pub(crate) struct CordonTransition {
     pub(crate) node: NodeName,
     /// Phase at the time of the review. The verdict is dropped if that has changed.
     pub(crate) from: CordonPhase,

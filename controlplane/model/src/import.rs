@@ -11,7 +11,7 @@ use crate::ids::{Bytes, NodeName, ObjectUid, SnapshotName, VolumeId, VolumeName}
 use crate::placement::{Demand, NoFit, Placement, Request, Selector, Service, Spread};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::snapshot::Snapshot;
-use crate::space::Claim;
+use crate::space::CommittedSpace;
 use crate::state::State;
 use crate::volume::{Lifecycle, Volume, VolumeSpec};
 use basalt_clock::Random;
@@ -106,7 +106,7 @@ impl Snapshot {
     }
 
     /// Returns the space that an import holds for its volume. One that a drain has moved holds none.
-    pub(crate) fn reserved(&self) -> Claim {
+    pub(crate) fn reserved(&self) -> CommittedSpace {
         let holds = self.replication.is_none() && self.lifecycle == Lifecycle::Active;
         let demand = self.import.as_ref().filter(|_| holds).and_then(|import| import.reserved);
         demand.and_then(|demand| demand.claim(Volume::SIZE_UNIT)).unwrap_or_default()
@@ -123,7 +123,7 @@ impl State {
     /// Chooses the id and the pool of an import.
     pub(crate) fn compose_import(
         &self,
-        reserved: &BTreeMap<Placement, Claim>,
+        reserved: &BTreeMap<Placement, CommittedSpace>,
         random: &mut dyn Random,
         name: SnapshotName,
         uid: Option<ObjectUid>,
@@ -149,7 +149,7 @@ impl State {
     /// Tries the pools of the base, then the preferred node, then all that the selector allows.
     fn place_import(
         &self,
-        reserved: &BTreeMap<Placement, Claim>,
+        reserved: &BTreeMap<Placement, CommittedSpace>,
         request: &ImportRequest,
         base: Option<&Snapshot>,
         may_convert: bool,

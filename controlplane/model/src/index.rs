@@ -5,7 +5,7 @@ use crate::placement::Placement;
 use crate::replication::Replication;
 use crate::scheduler::RebuildSide;
 use crate::snapshot::Snapshot;
-use crate::space::Claim;
+use crate::space::CommittedSpace;
 use crate::volume::{Lifecycle, Volume};
 use basalt_desired::ReplicaRole;
 use basalt_ids::KeyId;
@@ -24,7 +24,7 @@ pub(crate) struct Index {
     pub(crate) clones_by_origin: BTreeMap<VolumeId, BTreeSet<VolumeId>>,
     /// Volumes and snapshots by their key.
     pub(crate) by_key: BTreeMap<KeyId, BTreeSet<VolumeId>>,
-    pub(crate) claims: BTreeMap<Placement, Claim>,
+    pub(crate) claims: BTreeMap<Placement, CommittedSpace>,
     /// Sums of [`Volume::unshared_in`].
     pub(crate) mapped: BTreeMap<Placement, u128>,
     /// Volumes and snapshots whose replica in a pool is out of sync, and unfinished imports.

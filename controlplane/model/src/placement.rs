@@ -3,7 +3,7 @@
 use crate::copy_size::{Arrivals, CopySize};
 use crate::ids::{Bytes, NodeName, PoolName};
 use crate::node::{Node, PoolObserved, PoolSpec};
-use crate::space::{self, Claim, Room};
+use crate::space::{self, CommittedSpace, Room};
 use crate::state::State;
 use crate::volume::VolumeSpec;
 use basalt_desired::PoolHealth;
@@ -112,12 +112,13 @@ impl Demand {
     }
 
     /// Returns the claim on a pool with this extent size; `None` if it does not fit a number.
-    pub fn claim(self, allocation_unit: Bytes) -> Option<Claim> {
-        let table = Claim { checksummed: self.checksums.into(), replicas: 1, ..Claim::default() };
+    pub fn claim(self, allocation_unit: Bytes) -> Option<CommittedSpace> {
+        let table =
+            CommittedSpace { checksummed: self.checksums.into(), replicas: 1, ..CommittedSpace::default() };
         if self.thin {
-            return Some(Claim { promised: self.size, ..table });
+            return Some(CommittedSpace { promised: self.size, ..table });
         }
-        self.size.round_up(allocation_unit).map(|size| Claim { guaranteed: size, ..table })
+        self.size.round_up(allocation_unit).map(|size| CommittedSpace { guaranteed: size, ..table })
     }
 
     /// Returns the demand that remains once a part of it is met.
@@ -262,7 +263,7 @@ pub fn place(
     state: &State,
     selector: &Selector,
     demand: Demand,
-    reserved: &BTreeMap<Placement, Claim>,
+    reserved: &BTreeMap<Placement, CommittedSpace>,
 ) -> Result<Placement, NoFit> {
     let (arrivals, spread, service) =
         (&state.arrivals(), &Spread::default(), Service { size: demand.size, ..Service::default() });
@@ -287,7 +288,7 @@ pub(crate) struct Request<'a> {
     /// Part of the demand that a pool's claim includes already.
     pub(crate) claimed: &'a dyn Fn(&Placement) -> Bytes,
     /// Space that commands which are not applied yet will take.
-    pub(crate) reserved: &'a BTreeMap<Placement, Claim>,
+    pub(crate) reserved: &'a BTreeMap<Placement, CommittedSpace>,
     pub(crate) arrivals: &'a Arrivals,
     pub(crate) spread: &'a Spread<'a>,
     pub(crate) service: Service,
@@ -388,7 +389,7 @@ impl Request<'_> {
         claim.add(self.reserved.get(placement).copied().unwrap_or_default());
         let arriving = self.arrivals.get(placement).copied().unwrap_or_default();
         let room = Room::new(observed, spec.over_provisioning, claim);
-        let needed = demand.claim(observed.allocation_unit).map(Claim::total);
+        let needed = demand.claim(observed.allocation_unit).map(CommittedSpace::total);
         let keeps_bases = !self.displaces_bases || needed <= Some(demand.most(&room.expecting(arriving)));
         let room = if keeps_bases { room } else { state.room_without_bases(placement, observed, room) };
         let room = room.expecting(arriving);

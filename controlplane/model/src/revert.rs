@@ -6,7 +6,7 @@ use crate::compose::{Composed, create_volume};
 use crate::ids::{ObjectUid, SnapshotName, VolumeId, VolumeName};
 use crate::placement::{Placement, Selector};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::space::Claim;
+use crate::space::CommittedSpace;
 use crate::state::State;
 use crate::volume::{Lifecycle, Volume, VolumeSpec, VolumeState};
 use basalt_clock::Random;
@@ -183,7 +183,7 @@ impl State {
     /// Places the incoming volume as any restore or adoption.
     pub(crate) fn compose_revert(
         &self,
-        reserved: &BTreeMap<Placement, Claim>,
+        reserved: &BTreeMap<Placement, CommittedSpace>,
         random: &mut dyn Random,
         name: VolumeName,
         uid: Option<ObjectUid>,

@@ -10,7 +10,7 @@ use crate::import::Import;
 use crate::integrity::{self, Integrity, is_default};
 use crate::placement::{Demand, Placement};
 use crate::replication::{self, Replication};
-use crate::space::Claim;
+use crate::space::CommittedSpace;
 use crate::volume::{Lifecycle, VolumeIdentity, VolumeObserved, VolumeState};
 use basalt_desired::VolumePolicy;
 use basalt_ids::KeyId;
@@ -123,7 +123,7 @@ impl Snapshot {
     }
 
     /// Returns the claim on each of its pools.
-    pub fn claim(&self) -> Claim {
+    pub fn claim(&self) -> CommittedSpace {
         // A pool also gives checksums to the origin of a clone that has them.
         let has_them = |observed: &Option<VolumeObserved>| integrity::report(observed).is_some();
         let is_reported = match &self.replication {
@@ -131,11 +131,11 @@ impl Snapshot {
             None => has_them(&self.observed),
         };
         let reserved = self.reserved();
-        Claim {
+        CommittedSpace {
             guaranteed: Bytes(self.footprint.0 + reserved.guaranteed.0),
             promised: reserved.promised,
             checksummed: (self.policy.checksums || is_reported).into(),
-            ..Claim::default()
+            ..CommittedSpace::default()
         }
     }
 

@@ -43,9 +43,9 @@ impl Default for OverProvisioning {
     }
 }
 
-/// Claim of volumes on one pool.
+/// Space that one pool has committed to its volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Claim {
+pub struct CommittedSpace {
     /// Space of their own.
     pub guaranteed: Bytes,
     /// The sizes of volumes that take space when it is first written.
@@ -58,7 +58,7 @@ pub struct Claim {
     pub replicas: u64,
 }
 
-impl Claim {
+impl CommittedSpace {
     /// Adds another one.
     pub fn add(&mut self, other: Self) {
         self.guaranteed.0 += other.guaranteed.0;
@@ -91,7 +91,7 @@ pub struct Room {
     /// Used space outside of any guarantee: data of thin volumes and of snapshots.
     pub written: Bytes,
     /// Claims of its volumes.
-    pub claim: Claim,
+    pub claim: CommittedSpace,
     /// True if more than [`NEAR_FULL`] is used.
     pub near_full: bool,
     /// Size of the checksum table, whether or not the pool has one.
@@ -101,13 +101,13 @@ pub struct Room {
 
 impl Room {
     /// The room of a pool, from its last report and the claims of its volumes.
-    pub fn new(pool: &PoolObserved, over: OverProvisioning, claim: Claim) -> Self {
+    pub fn new(pool: &PoolObserved, over: OverProvisioning, claim: CommittedSpace) -> Self {
         let table = checksum_table_bytes(pool.capacity.0, pool.allocation_unit.0, pool.disks.len() as u64);
         Self { table: Bytes(table), ..Self::of(pool.capacity, pool.used, over, claim) }
     }
 
     /// The room of a pool with this capacity and this much used.
-    pub fn of(capacity: Bytes, used: Bytes, over: OverProvisioning, claim: Claim) -> Self {
+    pub fn of(capacity: Bytes, used: Bytes, over: OverProvisioning, claim: CommittedSpace) -> Self {
         Self {
             capacity,
             written: Bytes(used.0.saturating_sub(claim.held.0)),
@@ -237,22 +237,22 @@ mod tests {
         }
     }
 
-    fn room(used: u64, claim: Claim) -> Room {
+    fn room(used: u64, claim: CommittedSpace) -> Room {
         Room::new(&pool(used, 100, 1), OverProvisioning(200), claim)
     }
 
-    fn claim(guaranteed: u64, promised: u64, held: u64) -> Claim {
-        Claim {
+    fn claim(guaranteed: u64, promised: u64, held: u64) -> CommittedSpace {
+        CommittedSpace {
             guaranteed: Bytes(guaranteed),
             promised: Bytes(promised),
             held: Bytes(held),
-            ..Claim::default()
+            ..CommittedSpace::default()
         }
     }
 
     #[test]
     fn an_empty_pool_guarantees_all_and_promises_twice_that() {
-        let room = room(0, Claim::default());
+        let room = room(0, CommittedSpace::default());
         assert_eq!((room.for_guarantee(), room.for_promise()), (Bytes(100), Bytes(200)));
     }
 

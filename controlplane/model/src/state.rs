@@ -15,7 +15,7 @@ use crate::placement::{Demand, Placement};
 use crate::refusal::Refusal;
 use crate::replication::{Drain, RepairPolicy, ReplicaPolicy, Replication};
 use crate::snapshot::Snapshot;
-use crate::space::{Claim, Room};
+use crate::space::{CommittedSpace, Room};
 use crate::trash::Trash;
 use crate::volume::{Lifecycle, Tombstone, Volume, VolumeObserved};
 use basalt_desired::{Reservation, SpaceReport};
@@ -402,13 +402,13 @@ impl State {
     }
 
     /// Claim that a new replica would have on a pool.
-    pub(crate) fn claim_of(&self, placement: &Placement, demand: Demand) -> Claim {
+    pub(crate) fn claim_of(&self, placement: &Placement, demand: Demand) -> CommittedSpace {
         let pool = self.nodes.get(&placement.node).and_then(|node| node.pool(&placement.pool));
         demand.claim(pool.map_or(Volume::SIZE_UNIT, |pool| pool.allocation_unit)).unwrap_or_default()
     }
 
     /// Claims of volumes and snapshots on a pool.
-    pub fn claim(&self, placement: &Placement) -> Claim {
+    pub fn claim(&self, placement: &Placement) -> CommittedSpace {
         self.index.claims.get(placement).copied().unwrap_or_default()
     }
 

@@ -10,7 +10,7 @@ use crate::node::Problem;
 use crate::placement::{Demand, Placement};
 use crate::replication::{self, Replication};
 use crate::socket::SocketObserved;
-use crate::space::Claim;
+use crate::space::CommittedSpace;
 use basalt_desired::{IntegrityReport, ReplicaReport};
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
@@ -139,13 +139,13 @@ impl Volume {
     }
 
     /// Returns the claim on the pool of `placement`.
-    pub fn claim(&self) -> Claim {
+    pub fn claim(&self) -> CommittedSpace {
         self.claim_on(&self.placement.node)
     }
 
     /// Returns the claim of the replica on this node. Sizes are multiples of every extent size, so all
     /// replicas have the same footprint.
-    pub fn claim_on(&self, node: &NodeName) -> Claim {
+    pub fn claim_on(&self, node: &NodeName) -> CommittedSpace {
         let (provisioned, observed) = match self.replication.as_ref().and_then(|all| all.on(node)) {
             Some(replica) => (replica.internal.provisioned, &replica.internal.observed),
             None => (self.provisioned, &self.observed),
@@ -155,7 +155,7 @@ impl Volume {
         let reported = observed.as_ref().and_then(|observed| observed.allocated).unwrap_or_default();
         let held = if provisioned { guaranteed } else { guaranteed.min(reported) };
         let checksummed = (self.spec.has_checksums() || integrity::report(observed).is_some()).into();
-        Claim { guaranteed, promised, held, checksummed, replicas: 1 }
+        CommittedSpace { guaranteed, promised, held, checksummed, replicas: 1 }
     }
 }
 

@@ -6,8 +6,8 @@ use basalt_crds as crds;
 use basalt_crds::storage_node::{BlankDisk, DiskState, DiskStatus, NodePhase, PoolState, PoolStatus};
 use basalt_crds::{Condition, Status, StorageNodeStatus, format_bytes};
 use basalt_model::{
-    Claim, DiskHealth, Lifecycle, Liveness, Node, PoolHealth, PoolName, PoolObserved, PoolSpec, TrashItem,
-    space,
+    CommittedSpace, DiskHealth, Lifecycle, Liveness, Node, PoolHealth, PoolName, PoolObserved, PoolSpec,
+    TrashItem, space,
 };
 use k8s_openapi::jiff::Timestamp;
 
@@ -348,7 +348,7 @@ fn trouble_of(node: &Node, name: &PoolName) -> Option<ConditionReason> {
 }
 
 fn pools(state: &ObservedNode, node: &Node) -> Vec<PoolStatus> {
-    let mut claims: BTreeMap<&PoolName, Claim> = BTreeMap::new();
+    let mut claims: BTreeMap<&PoolName, CommittedSpace> = BTreeMap::new();
     let volumes = state.volumes.iter().flat_map(|volume| volume.placements().map(|at| (at, volume.claim())));
     let snapshots =
         state.snapshots.iter().flat_map(|snapshot| snapshot.placements().map(|at| (at, snapshot.claim())));

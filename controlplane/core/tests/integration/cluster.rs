@@ -469,7 +469,7 @@ fn a_volume_goes_from_a_request_to_online_and_to_gone() {
     world.say(leader, 1, NodeMessage::Report(Report { full: false, deleted, ..full_report(100) }));
     world.run(SECOND / 2);
     assert!(world.members[&leader].state().volumes().is_empty());
-    assert_eq!(world.members[&leader].state().claim(&volume.placement), Claim::default());
+    assert_eq!(world.members[&leader].state().claim(&volume.placement), CommittedSpace::default());
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::old_levels::OldRule;
 use crate::placement::{Demand, Placement};
 use crate::refusal::{Field, Refusal, Rule};
 use crate::replication::Replication;
-use crate::space::{Claim, Room};
+use crate::space::{CommittedSpace, Room};
 use crate::state::State;
 use basalt_desired::PoolHealth;
 
@@ -18,8 +18,8 @@ impl State {
         &self,
         placement: &Placement,
         demand: Demand,
-        has: Claim,
-    ) -> Result<Claim, Refusal> {
+        has: CommittedSpace,
+    ) -> Result<CommittedSpace, Refusal> {
         let (observed, room) = self.usable(placement)?;
         self.check_disks_match(placement)?;
         self.check_room(placement, (observed, &room), demand, has)
@@ -30,9 +30,9 @@ impl State {
         &self,
         placement: &Placement,
         demand: Demand,
-        has: Claim,
+        has: CommittedSpace,
         displaced: &mut Displaced,
-    ) -> Result<Claim, Refusal> {
+    ) -> Result<CommittedSpace, Refusal> {
         self.admit(placement, displaced, |observed, room| {
             self.check_room(placement, (observed, room), demand, has)
         })
@@ -43,8 +43,8 @@ impl State {
         placement: &Placement,
         (observed, room): (&PoolObserved, &Room),
         demand: Demand,
-        has: Claim,
-    ) -> Result<Claim, Refusal> {
+        has: CommittedSpace,
+    ) -> Result<CommittedSpace, Refusal> {
         let Placement { node, pool } = placement.clone();
         if !OldRule::UncheckedSizes.holds_at(self.level) && demand.size > observed.volume_size_max() {
             return Err(Refusal::OutOfRange { field: Field::Size, rule: Rule::Addressable });
@@ -56,7 +56,7 @@ impl State {
         match demand.claim(observed.allocation_unit) {
             Some(claim) if claim.total().0 <= has.total().0.saturating_add(free.0) => Ok(claim),
             claim => {
-                let needed = claim.map_or(SIZE_MAX, Claim::total);
+                let needed = claim.map_or(SIZE_MAX, CommittedSpace::total);
                 let needed = Bytes(needed.0 - has.total().0);
                 Err(Refusal::PoolTooSmall { node, pool, free, needed })
             }
@@ -70,8 +70,8 @@ impl State {
         &self,
         main: &Placement,
         replication: Option<&Replication>,
-        mut room: impl FnMut(&Placement) -> Result<Claim, Refusal>,
-    ) -> Result<Claim, Refusal> {
+        mut room: impl FnMut(&Placement) -> Result<CommittedSpace, Refusal>,
+    ) -> Result<CommittedSpace, Refusal> {
         let mut claim = None;
         let all = replication.into_iter().flat_map(Replication::members).map(|member| &member.placement);
         for placement in all.filter(|placement| self.is_live(&placement.node)) {

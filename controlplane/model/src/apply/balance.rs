@@ -3,7 +3,7 @@
 
 use super::Context;
 use crate::balance::{
-    Arriving, BalanceRefusal, BalanceRequest, Move, MoveKind, MoveStage, Rebalance, Verdict,
+    Arriving, BalanceRefusal, BalanceRequest, Move, MoveKind, MoveReadiness, MoveStage, Rebalance,
 };
 use crate::command::Receipt;
 use crate::disks::{EvacuationStage, ReplacementStage};
@@ -129,7 +129,7 @@ impl State {
         let entry = self.balance.rebalance.as_ref().and_then(|rebalance| rebalance.moves.get(position));
         let Some((planned, present)) = entry.cloned() else { return };
         let verdict = self.judge_move(&planned, &present, &Arriving::new(self, BTreeMap::new()));
-        if !matches!(stage, MoveStage::Skipped(_)) && verdict != Verdict::Advance(stage.clone()) {
+        if !matches!(stage, MoveStage::Skipped(_)) && verdict != MoveReadiness::Advance(stage.clone()) {
             return;
         }
         let id = planned.volume;

@@ -2,7 +2,7 @@
 
 use super::Context;
 use crate::command::Receipt;
-use crate::cordon::{Cordon, CordonPhase, CordonRequest, CordonReview, Verdict};
+use crate::cordon::{Cordon, CordonPhase, CordonRequest, CordonReview, CordonTransition};
 use crate::ids::NodeName;
 use crate::node::Problem;
 use crate::refusal::{Limited, Refusal};
@@ -56,7 +56,7 @@ impl State {
         context: &mut Context<'_>,
         review: &CordonReview,
     ) -> Receipt {
-        for Verdict { node, from, to, obstacle, warning } in &review.verdicts {
+        for CordonTransition { node, from, to, obstacle, warning } in &review.verdicts {
             let Some(cordon) = self.cordons.get(node).filter(|cordon| cordon.phase == *from) else {
                 continue;
             };

@@ -16,7 +16,7 @@ use crate::old_levels::OldRule;
 use crate::placement::Placement;
 use crate::refusal::Refusal;
 use crate::snapshot::Snapshot;
-use crate::space::{Claim, Room};
+use crate::space::{CommittedSpace, Room};
 use crate::state::State;
 use crate::volume::{Lifecycle, Tombstone, VolumeObserved};
 
@@ -110,8 +110,8 @@ impl State {
         &self,
         placement: &Placement,
         displaced: &mut Displaced,
-        check: impl Fn(&PoolObserved, &Room) -> Result<Claim, Refusal>,
-    ) -> Result<Claim, Refusal> {
+        check: impl Fn(&PoolObserved, &Room) -> Result<CommittedSpace, Refusal>,
+    ) -> Result<CommittedSpace, Refusal> {
         if let Some((observed, room)) = self.read_only_room(placement) {
             check(observed, &room)?;
         }

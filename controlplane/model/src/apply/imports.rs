@@ -10,7 +10,7 @@ use crate::key::{Key, KeyRefusal};
 use crate::placement::{Demand, Placement};
 use crate::refusal::{Limited, Refusal};
 use crate::snapshot::Snapshot;
-use crate::space::Claim;
+use crate::space::CommittedSpace;
 use crate::state::{Change, State};
 use crate::volume::{Lifecycle, Volume, VolumeIdentity, VolumeState};
 use basalt_desired::VolumePolicy;
@@ -116,10 +116,10 @@ impl State {
         placement: &Placement,
         demand: Demand,
         displaced: &mut Displaced,
-    ) -> Result<Claim, Refusal> {
+    ) -> Result<CommittedSpace, Refusal> {
         let source = source.and_then(|id| self.snapshots.get(&id));
         let Some(source) = source.filter(|source| !source.reserved_for(demand).is_zero()) else {
-            return self.make_room(placement, demand, Claim::default(), displaced);
+            return self.make_room(placement, demand, CommittedSpace::default(), displaced);
         };
         if source.reserved_for(demand) < demand.size || (demand.checksums && !source.policy.checksums) {
             return self.make_room(placement, demand, source.reserved(), displaced);

@@ -9,7 +9,7 @@ use crate::old_levels;
 use crate::placement::{Demand, Placement};
 use crate::refusal::{Field, Refusal, Rule};
 use crate::replication::{Drain, RepairPolicy, Replica, ReplicaRefusal, Replication, Stage};
-use crate::space::Claim;
+use crate::space::CommittedSpace;
 use crate::state::{Change, Dropped, State};
 use crate::volume::{Tombstone, Volume, VolumeHealth, VolumeObserved};
 use basalt_clock::{mark, planted};
@@ -34,7 +34,12 @@ impl State {
             if replication.on(&placement.node).is_some() {
                 return Err(Refusal::OutOfRange { field: Field::Replicas, rule: Rule::Distinct });
             }
-            self.make_room(placement, Demand::of(&create.spec, create.size), Claim::default(), displaced)?;
+            self.make_room(
+                placement,
+                Demand::of(&create.spec, create.size),
+                CommittedSpace::default(),
+                displaced,
+            )?;
             replication.add(placement.clone(), ReplicaRole::InSync);
         }
         Ok(replication)

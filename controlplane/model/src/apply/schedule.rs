@@ -9,7 +9,7 @@ use crate::old_levels;
 use crate::placement::{Placement, tears};
 use crate::replication::{Links, Replica, Replication, Stage};
 use crate::scheduler::{Decision, Step};
-use crate::space::Claim;
+use crate::space::CommittedSpace;
 use crate::state::State;
 use crate::volume::{Lifecycle, Volume, VolumeObserved};
 use basalt_desired::ReplicaRole;
@@ -202,7 +202,7 @@ impl State {
 
     /// Returns true if a pool can get a new replica of a volume or snapshot.
     pub(crate) fn may_add(&self, id: VolumeId, placement: &Placement) -> bool {
-        let has_room = |demand| self.room_for(placement, demand, Claim::default()).is_ok();
+        let has_room = |demand| self.room_for(placement, demand, CommittedSpace::default()).is_ok();
         let room = match (self.volumes.get(&id), self.snapshots.get(&id)) {
             (Some(volume), _) => {
                 has_room(volume.demand()) && self.check_consent(&volume.spec, placement).is_ok()

@@ -10,7 +10,7 @@ use crate::placement::{Demand, Placement};
 use crate::refusal::{Limited, Refusal};
 use crate::replication::{Replication, Stage};
 use crate::snapshot::Snapshot;
-use crate::space::{Claim, Room};
+use crate::space::{CommittedSpace, Room};
 use crate::state::{Change, State};
 use crate::volume::{Lifecycle, Tombstone, Volume, VolumeHealth, VolumeObserved, VolumeState};
 use basalt_desired::ReplicaRole;
@@ -89,18 +89,22 @@ impl State {
         placement: &Placement,
         demand: Demand,
         displaced: &mut Displaced,
-    ) -> Result<Claim, Refusal> {
+    ) -> Result<CommittedSpace, Refusal> {
         self.check_disks_match(placement)?;
         if !demand.thin {
-            return self.make_room(placement, demand, Claim::default(), displaced);
+            return self.make_room(placement, demand, CommittedSpace::default(), displaced);
         }
         let check = |room: &Room| {
             let Placement { node, pool } = placement.clone();
-            if room.near_full { Err(Refusal::PoolNearFull { node, pool }) } else { Ok(Claim::default()) }
+            if room.near_full {
+                Err(Refusal::PoolNearFull { node, pool })
+            } else {
+                Ok(CommittedSpace::default())
+            }
         };
         match self.usable(placement) {
             Ok(_) => self.admit(placement, displaced, |_, room| check(room)),
-            Err(_) => self.room(placement).as_ref().map_or(Ok(Claim::default()), check),
+            Err(_) => self.room(placement).as_ref().map_or(Ok(CommittedSpace::default()), check),
         }
     }
 

@@ -12,7 +12,7 @@ use crate::refusal::{Limited, Refusal};
 use crate::replication::{Replica, Replication};
 use crate::revert::Reverts;
 use crate::snapshot::Snapshot;
-use crate::space::{self, Claim, Room};
+use crate::space::{self, CommittedSpace, Room};
 use crate::state::{Change, State};
 use crate::trash::{Retention, TrashObserved, TrashRefusal, Trashed, TrashedData};
 use crate::volume::{Lifecycle, Tombstone, Volume, VolumeObserved, VolumeSpec};
@@ -379,7 +379,7 @@ impl State {
         (observed, room): (&PoolObserved, &Room),
         entry: &Trashed,
         demand: Demand,
-    ) -> Result<Claim, Refusal> {
+    ) -> Result<CommittedSpace, Refusal> {
         let Placement { node, pool } = placement.clone();
         let Some(claim) = demand.claim(observed.allocation_unit) else {
             return Err(Refusal::PoolNotUsable { node, pool });
@@ -391,7 +391,7 @@ impl State {
         let is_snapshot =
             !OldRule::RoughRoom.holds_at(self.level) && matches!(entry.data, TrashedData::Snapshot(_));
         let (mut claims, held) = (room.claim, if is_snapshot { back } else { entry.allocated() });
-        claims.add(Claim { held: claim.guaranteed.min(held), ..claim });
+        claims.add(CommittedSpace { held: claim.guaranteed.min(held), ..claim });
         let missing = Room::new(&after, room.over(), claims).missing();
         // First writes of all thin volumes would be refused.
         let full = (demand.thin || (is_snapshot && !claims.promised.is_zero())) && space::is_full(&after);

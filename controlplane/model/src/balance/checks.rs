@@ -6,7 +6,7 @@ use crate::ids::{Bytes, NodeName, PoolName};
 use crate::placement::{Demand, Placement, Request, Selector, Service, Spread};
 use crate::replication::{Replica, Replication};
 use crate::scheduler::missing_host;
-use crate::space::Claim;
+use crate::space::CommittedSpace;
 use crate::state::State;
 use crate::volume::{Lifecycle, Volume, VolumeState};
 use basalt_desired::ReplicaRole;
@@ -17,7 +17,7 @@ const DESTINATION_PERCENT_MAX: u64 = 80;
 
 /// Judgement of a move in the present state.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum MoveReadiness {
     /// The move can go to this stage.
     Advance(MoveStage),
     /// Nothing is to be decided: the move is under way, or final.
@@ -28,7 +28,7 @@ pub(crate) enum Verdict {
 
 /// Space of pools that is spoken for, and that the state does not show as claimed or used.
 pub(crate) struct Arriving {
-    reserved: BTreeMap<Placement, Claim>,
+    reserved: BTreeMap<Placement, CommittedSpace>,
     data: Arrivals,
 }
 
@@ -58,7 +58,7 @@ impl Load {
 }
 
 impl Arriving {
-    pub(crate) fn new(state: &State, reserved: BTreeMap<Placement, Claim>) -> Self {
+    pub(crate) fn new(state: &State, reserved: BTreeMap<Placement, CommittedSpace>) -> Self {
         Self { reserved, data: state.arrivals() }
     }
 
@@ -73,9 +73,9 @@ impl Arriving {
 
 impl State {
     /// Returns the next step of a move.
-    pub(crate) fn judge_move(&self, planned: &Move, stage: &MoveStage, arriving: &Arriving) -> Verdict {
+    pub(crate) fn judge_move(&self, planned: &Move, stage: &MoveStage, arriving: &Arriving) -> MoveReadiness {
         if stage.is_final() {
-            return Verdict::Busy;
+            return MoveReadiness::Busy;
         }
         let active = |volume: &&Volume| volume.lifecycle == Lifecycle::Active;
         let Some(volume) = self.volumes.get(&planned.volume).filter(active) else {
@@ -89,7 +89,7 @@ impl State {
             MoveKind::Replica { from, to, .. } => self.judge_start(volume, stage, (from, to), arriving),
             MoveKind::Target { to, .. } => self.judge_target(volume, to),
         };
-        verdict.unwrap_or_else(Verdict::Blocked)
+        verdict.unwrap_or_else(MoveReadiness::Blocked)
     }
 
     fn judge_start(
@@ -98,7 +98,7 @@ impl State {
         stage: &MoveStage,
         (from, to): (&Placement, &Placement),
         arriving: &Arriving,
-    ) -> Result<Verdict, String> {
+    ) -> Result<MoveReadiness, String> {
         if volume.placements().all(|at| at != from) {
             return Ok(skip("the replica has moved or was removed meanwhile"));
         }
@@ -107,13 +107,13 @@ impl State {
         let is_mirrored = volume.replication.as_ref().is_some_and(|known| known.block_size.is_some())
             && self.snapshots_of(volume.id).all(|one| one.replication.is_some() || one.is_going());
         match stage {
-            _ if is_mirrored => Ok(Verdict::Advance(MoveStage::Copying)),
-            MoveStage::Waiting => Ok(Verdict::Advance(MoveStage::Starting)),
+            _ if is_mirrored => Ok(MoveReadiness::Advance(MoveStage::Copying)),
+            MoveStage::Waiting => Ok(MoveReadiness::Advance(MoveStage::Starting)),
             _ => Err("the volume is getting its mirror".to_owned()),
         }
     }
 
-    fn judge_copy(&self, volume: &Volume, from: &Placement, to: &Placement) -> Verdict {
+    fn judge_copy(&self, volume: &Volume, from: &Placement, to: &Placement) -> MoveReadiness {
         let Some((replication, new)) = volume.replication.as_ref().and_then(|all| Some((all, all.at(to)?)))
         else {
             return skip("the new replica failed or was not needed, and was removed");
@@ -123,21 +123,21 @@ impl State {
             Some(_) if replication.replicas.len() <= volume.spec.replicas.into() => {
                 skip("the volume needs both the old and the new replica")
             }
-            _ if !volume.state.is_served() => Verdict::Blocked("the volume is not served".to_owned()),
-            _ if !new.role.is_member() => Verdict::Busy,
-            Some(_) => Verdict::Blocked(
+            _ if !volume.state.is_served() => MoveReadiness::Blocked("the volume is not served".to_owned()),
+            _ if !new.role.is_member() => MoveReadiness::Busy,
+            Some(_) => MoveReadiness::Blocked(
                 replication.obstacle().unwrap_or_else(|| "the old replica has yet to leave".to_owned()),
             ),
             None if self.snapshots_of(volume.id).any(|one| one.incomplete_copies().any(is_arriving)) => {
-                Verdict::Busy
+                MoveReadiness::Busy
             }
             // The next plan must see the space as free.
-            None if self.has_copy(&from.node, volume.id) && self.is_in_service(from) => Verdict::Busy,
-            None => Verdict::Advance(MoveStage::Done),
+            None if self.has_copy(&from.node, volume.id) && self.is_in_service(from) => MoveReadiness::Busy,
+            None => MoveReadiness::Advance(MoveStage::Done),
         }
     }
 
-    fn judge_target(&self, volume: &Volume, to: &NodeName) -> Result<Verdict, String> {
+    fn judge_target(&self, volume: &Volume, to: &NodeName) -> Result<MoveReadiness, String> {
         let Some((replication, successor)) =
             volume.replication.as_ref().and_then(|all| Some((all, all.on(to)?)))
         else {
@@ -147,7 +147,7 @@ impl State {
             check_steady(volume)?;
             self.check_successor(volume, &successor.placement)?;
         }
-        Ok(Verdict::Advance(MoveStage::Done))
+        Ok(MoveReadiness::Advance(MoveStage::Done))
     }
 
     /// Checks that the target can move to a pool, and that no host loses its path if a replica is there.
@@ -251,6 +251,6 @@ fn service(volume: &Volume) -> Service {
     }
 }
 
-fn skip(why: &str) -> Verdict {
-    Verdict::Advance(MoveStage::Skipped(why.to_owned()))
+fn skip(why: &str) -> MoveReadiness {
+    MoveReadiness::Advance(MoveStage::Skipped(why.to_owned()))
 }

@@ -6,7 +6,7 @@
 mod checks;
 mod plan;
 
-pub(crate) use checks::{Arriving, Verdict};
+pub(crate) use checks::{Arriving, MoveReadiness};
 pub use plan::{NodeTargets, PlanOptions, PoolFill, RebalancePlan};
 
 use crate::ids::{Bytes, NodeName, Revision, Timestamp, VolumeId, VolumeName};
@@ -244,7 +244,7 @@ impl State {
                 let percent = new.and_then(|(_, new)| new.role.is_member().then_some(100).or(new.progress));
                 let obstacle = match self.judge_move(planned, stage, &arriving) {
                     // A target waits for all copies anyway.
-                    Verdict::Blocked(why) if planned.copies_data() || !copies => Some(why),
+                    MoveReadiness::Blocked(why) if planned.copies_data() || !copies => Some(why),
                     _ => new.and_then(|(_, new)| new.trouble().map(str::to_owned)),
                 };
                 MoveView { planned: planned.clone(), stage: stage.clone(), percent, obstacle }

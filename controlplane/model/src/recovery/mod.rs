@@ -78,14 +78,14 @@ pub struct Item {
     /// True for a snapshot.
     pub snapshot: bool,
     /// Decision.
-    pub verdict: Verdict,
+    pub verdict: RecoveryOutcome,
     /// Findings by node, for people.
     pub copies: BTreeMap<NodeName, String>,
 }
 
 /// Outcome of the recovery for a volume or snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
+pub enum RecoveryOutcome {
     /// The data returns to service automatically.
     Recovered,
     /// The newest in-sync set is incomplete or uncertain, so an administrator chooses a replica.

@@ -92,7 +92,7 @@ fn planned(inventories: &Inventories, request: &Request) -> Result<(Plan, Option
 }
 
 /// Returns the verdicts, and the state in its new incarnation.
-fn recovered(inventories: &Inventories, request: &Request) -> (Vec<Verdict>, State) {
+fn recovered(inventories: &Inventories, request: &Request) -> (Vec<RecoveryOutcome>, State) {
     let (plan, Some(mut state)) = planned(inventories, request).unwrap() else { panic!("it waits") };
     let start = Body::StartIncarnation { incarnation: Incarnation(state.incarnation.0 + 1) };
     let revision = Revision(state.revision.0 + State::RECOVERY_JUMP);
@@ -120,7 +120,7 @@ fn the_highest_set_on_the_disks_counts_and_nobody_serves_before_it_is_verified()
         vec![replica(2, 6, &[2, 5])],
     ]);
     let (verdicts, state) = recovered(&inventories, &request);
-    assert_eq!((verdicts, set(&state)), (vec![Verdict::Recovered], (6, vec![2, 5])));
+    assert_eq!((verdicts, set(&state)), (vec![RecoveryOutcome::Recovered], (6, vec![2, 5])));
     assert_eq!(state.volumes[&id(1)].uid, "uid".parse().ok());
     let orders = state.desired(&node(2)).unwrap();
     assert_eq!(
@@ -164,7 +164,7 @@ fn a_silent_node_is_waited_for_and_its_member_leaves_the_choice_to_a_person() {
         assert_eq!((Vec::from_iter(plan.waiting.into_keys()), state), (vec![node(2)], None));
         request.without.insert(node(2));
         let (verdicts, state) = recovered(&inventories, &request);
-        assert_eq!((verdicts, state.nodes[&node(2)].abandoned), (vec![Verdict::NeedsChoice], true));
+        assert_eq!((verdicts, state.nodes[&node(2)].abandoned), (vec![RecoveryOutcome::NeedsChoice], true));
         // Either the state has the lost member, or its version is below that of the record which names it.
         assert_eq!(set(&state), if has_orders { (5, vec![2]) } else { (3, vec![1]) });
         request.without.insert(node(9));
@@ -175,9 +175,11 @@ fn a_silent_node_is_waited_for_and_its_member_leaves_the_choice_to_a_person() {
 #[test]
 fn a_node_that_may_have_joined_unnoticed_leaves_the_choice_to_a_person() {
     // Node 2 has a stale replica, and node 3 none. Only orders can tell that.
-    for (has_orders, silent, verdict) in
-        [(true, 2, Verdict::NeedsChoice), (true, 3, Verdict::Recovered), (false, 3, Verdict::NeedsChoice)]
-    {
+    for (has_orders, silent, verdict) in [
+        (true, 2, RecoveryOutcome::NeedsChoice),
+        (true, 3, RecoveryOutcome::Recovered),
+        (false, 3, RecoveryOutcome::NeedsChoice),
+    ] {
         let (mut inventories, mut request) =
             cluster([vec![replica(1, 5, &[1])], vec![replica(2, 4, &[1, 2])], vec![]]);
         if has_orders {
@@ -229,14 +231,14 @@ fn an_expendable_snapshot_stays_so_and_is_not_missed() {
     assert!(desired.volumes[1].expendable && desired.allocate_by_chunk);
     let pools = &mut inventories.get_mut(&node(1)).unwrap().pools;
     pools.values_mut().flatten().for_each(|pool| pool.copies.truncate(1));
-    assert_eq!(recovered(&inventories, &request).0, [Verdict::Recovered]);
+    assert_eq!(recovered(&inventories, &request).0, [RecoveryOutcome::Recovered]);
 }
 
 #[test]
 fn a_replica_without_a_record_is_no_member() {
     let (inventories, request) = cluster([vec![replica(4, 0, &[])]]);
     let (verdicts, state) = recovered(&inventories, &request);
-    assert_eq!((verdicts, set(&state).1), (vec![Verdict::NeedsChoice], vec![]));
+    assert_eq!((verdicts, set(&state).1), (vec![RecoveryOutcome::NeedsChoice], vec![]));
 }
 
 #[test]
@@ -266,7 +268,7 @@ fn hosts_keep_their_access_and_reservations_and_lost_data_is_not_created_again()
     assert_eq!(after.volumes[0].provenance.take().map(|it| it.adopted), Some(1));
     after.volumes[0].generation = before.volumes[0].generation;
     after.volumes[0].provenance.clone_from(&before.volumes[0].provenance);
-    assert_eq!((verdicts, after), (vec![Verdict::DataMissing], before));
+    assert_eq!((verdicts, after), (vec![RecoveryOutcome::DataMissing], before));
 }
 
 #[test]
@@ -292,7 +294,15 @@ fn data_that_nobody_claims_is_kept_and_not_served() {
         vec![copy(4, "daily", FoundKind::SnapshotOf(id(2))), copy(2, "extra", FoundKind::Thick)],
     ]);
     let (verdicts, state) = recovered(&inventories, &request);
-    assert_eq!(verdicts, [Verdict::NotFound, Verdict::Released, Verdict::Deleted, Verdict::Released]);
+    assert_eq!(
+        verdicts,
+        [
+            RecoveryOutcome::NotFound,
+            RecoveryOutcome::Released,
+            RecoveryOutcome::Deleted,
+            RecoveryOutcome::Released
+        ]
+    );
     assert_eq!(state.volumes[&id(2)].lifecycle, Lifecycle::Released);
     assert_eq!((state.snapshots[&id(4)].source, &state.snapshots[&id(4)].placement.node), (id(2), &node(1)));
     assert_eq!(state.desired(&node(1)).unwrap().trash[0].volume, id(3));

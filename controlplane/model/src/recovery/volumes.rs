@@ -1,7 +1,7 @@
 //! Volumes and snapshots of a recovered state.
 
 use super::evidence::{Evidence, Place};
-use super::{Item, Recovery, Verdict};
+use super::{Item, Recovery, RecoveryOutcome};
 use crate::attachment::{Attachment, Attachments};
 use crate::ids::{
     Bytes, Epoch, HostId, HostNqn, InvalidName, NodeName, ObjectUid, PoolName, Revision, SnapshotName,
@@ -30,7 +30,7 @@ struct Copies {
     replication: Option<Replication>,
     /// True if the data was there once, so that it must never be created again.
     existed: bool,
-    verdict: Verdict,
+    verdict: RecoveryOutcome,
 }
 
 impl Recovery<'_> {
@@ -42,7 +42,7 @@ impl Recovery<'_> {
         }
         let (id, snapshot) = (evidence.id, evidence.is_snapshot());
         let verdict = match self.copies(evidence, key)? {
-            None => Verdict::NotFound,
+            None => RecoveryOutcome::NotFound,
             Some(copies) => {
                 let verdict = copies.verdict;
                 let data = match snapshot {
@@ -81,14 +81,14 @@ impl Recovery<'_> {
     }
 
     /// Returns the verdict for data that is not in use.
-    fn insert(&mut self, evidence: &Evidence<'_>, data: TrashedData) -> Option<Verdict> {
+    fn insert(&mut self, evidence: &Evidence<'_>, data: TrashedData) -> Option<RecoveryOutcome> {
         let (state, id) = (&mut self.state, evidence.id);
         let lifecycle = match data {
             _ if evidence.is_deleted() => {
                 // The promised retention time is unknown, so the entry is purged only when its space is
                 // needed.
                 state.trash.put(data, state.revision, self.now, Retention::MAX);
-                return Some(Verdict::Deleted);
+                return Some(RecoveryOutcome::Deleted);
             }
             TrashedData::Volume(volume) => {
                 // A reservation does not outlive an adoption, and is the state's only record of that.
@@ -106,7 +106,7 @@ impl Recovery<'_> {
                 &state.snapshots.entry(id).or_insert(*snapshot).lifecycle
             }
         };
-        (*lifecycle == Lifecycle::Released).then_some(Verdict::Released)
+        (*lifecycle == Lifecycle::Released).then_some(RecoveryOutcome::Released)
     }
 
     fn copies(&self, evidence: &Evidence<'_>, key: LinkKey) -> Result<Option<Copies>, InvalidName> {
@@ -127,8 +127,11 @@ impl Recovery<'_> {
         }
         // A pool that cannot be read may hold the data: then the desired state stays as it was.
         let expected = evidence.order.is_some_and(|order| order.provision == Provision::Expect);
-        let verdict =
-            if expected && best.found.is_none() { Verdict::DataMissing } else { Verdict::Recovered };
+        let verdict = if expected && best.found.is_none() {
+            RecoveryOutcome::DataMissing
+        } else {
+            RecoveryOutcome::Recovered
+        };
         Ok(Some(Copies { placement, replication: None, existed: expected || best.found.is_some(), verdict }))
     }
 
@@ -149,7 +152,7 @@ impl Recovery<'_> {
             }
             if let Some(copy) = replication.replicas.iter_mut().find(|copy| copy.node() == node) {
                 (copy.role, copy.internal.provisioned) = (ReplicaRole::InSync, true);
-                (copies.existed, copies.verdict) = (true, Verdict::Recovered);
+                (copies.existed, copies.verdict) = (true, RecoveryOutcome::Recovered);
             }
         }
         Ok(())
@@ -212,7 +215,7 @@ impl Recovery<'_> {
             let role = if is_committed { ReplicaRole::InSync } else { ReplicaRole::OutOfSync };
             replication.add(self.placement(node, place)?, role).internal.provisioned = is_committed;
         }
-        let (replication, verdict) = (Some(replication), Verdict::Recovered);
+        let (replication, verdict) = (Some(replication), RecoveryOutcome::Recovered);
         Ok(Copies { placement: best, replication, existed: true, verdict })
     }
 
@@ -272,9 +275,9 @@ impl Recovery<'_> {
             && sizes.len() == members.len()
             && evidence.replicas().all(|replica| !replica.damaged);
         let verdict = match () {
-            () if !existed || (!sizes.is_empty() && (is_snapshot || is_whole)) => Verdict::Recovered,
-            () if is_snapshot || evidence.copies().next().is_none() => Verdict::DataMissing,
-            () => Verdict::NeedsChoice,
+            () if !existed || (!sizes.is_empty() && (is_snapshot || is_whole)) => RecoveryOutcome::Recovered,
+            () if is_snapshot || evidence.copies().next().is_none() => RecoveryOutcome::DataMissing,
+            () => RecoveryOutcome::NeedsChoice,
         };
         Ok(Copies { placement, replication: Some(replication), existed, verdict })
     }

@@ -70,7 +70,7 @@ use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
 use crate::node::PoolSpec;
 use crate::placement::{Placement, Service};
 use crate::replication::{Links, Replication};
-use crate::space::Claim;
+use crate::space::CommittedSpace;
 use crate::state::{Change, State};
 use basalt_clock::Random;
 use origins::PlannedCopies;
@@ -126,7 +126,7 @@ struct Notes {
 /// the batch must add them in.
 #[derive(Default)]
 struct Batch {
-    reserved: BTreeMap<Placement, Claim>,
+    reserved: BTreeMap<Placement, CommittedSpace>,
     /// Data that is still to be copied into each pool. Computed at the batch's first search.
     arrivals: Option<Arrivals>,
     planned_copies: PlannedCopies,
@@ -219,7 +219,7 @@ impl Scheduler {
         &mut self,
         state: &State,
         now: Duration,
-        reserved: BTreeMap<Placement, Claim>,
+        reserved: BTreeMap<Placement, CommittedSpace>,
         random: &mut dyn Random,
     ) -> Vec<Decision> {
         while let Some((_, id)) = self.wakeups.first().filter(|(due, _)| *due <= now) {

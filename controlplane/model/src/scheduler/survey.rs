@@ -5,11 +5,11 @@
 
 use super::Scheduler;
 use super::evacuation::DiskWatch;
-use crate::balance::{Arriving, MoveKind, MoveStage, Rebalance, Verdict};
+use crate::balance::{Arriving, MoveKind, MoveReadiness, MoveStage, Rebalance};
 use crate::disks::{Evacuation, ReplacementStage};
 use crate::ids::{NodeName, Revision};
 use crate::placement::Placement;
-use crate::space::Claim;
+use crate::space::CommittedSpace;
 use crate::state::State;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,7 +57,7 @@ impl Scheduler {
         &mut self,
         state: &State,
         now: Duration,
-        reserved: impl FnOnce() -> BTreeMap<Placement, Claim>,
+        reserved: impl FnOnce() -> BTreeMap<Placement, CommittedSpace>,
     ) -> Option<Actions> {
         if now < self.survey.due {
             return None;
@@ -99,15 +99,15 @@ impl Survey {
             let (MoveKind::Replica { to: Placement { node, .. }, .. } | MoveKind::Target { to: node, .. }) =
                 &planned.kind;
             let verdict = match state.judge_move(planned, stage, &arriving) {
-                Verdict::Advance(next) if begins(stage, &next) && !responsive.contains(node) => {
-                    Verdict::Blocked(format!("node {node} does not respond"))
+                MoveReadiness::Advance(next) if begins(stage, &next) && !responsive.contains(node) => {
+                    MoveReadiness::Blocked(format!("node {node} does not respond"))
                 }
                 verdict => verdict,
             };
             let next = match verdict {
-                Verdict::Busy => continue,
-                Verdict::Advance(next) => next,
-                Verdict::Blocked(why) => {
+                MoveReadiness::Busy => continue,
+                MoveReadiness::Advance(next) => next,
+                MoveReadiness::Blocked(why) => {
                     let key = (rebalance.started, position);
                     let since = *self.blocked.entry(key).or_insert(before.get(&key).copied().unwrap_or(now));
                     if now < since.saturating_add(timeout) {

@@ -9,7 +9,8 @@ use basalt_crds::cache::Cache;
 use basalt_crds::storage_node::{Pool, PoolState, PoolStatus};
 use basalt_crds::volume::Topology;
 use basalt_model::{
-    Bytes, Claim, DiskHealth, DiskObserved, OverProvisioning, PoolHealth, PoolObserved, Room, VolumeSpec,
+    Bytes, CommittedSpace, DiskHealth, DiskObserved, OverProvisioning, PoolHealth, PoolObserved, Room,
+    VolumeSpec,
 };
 use kube::Api;
 use kube::api::ListParams;
@@ -90,12 +91,12 @@ fn free(pool: &Pool, status: &PoolStatus, thin: bool, checksums: bool) -> u64 {
         [&status.capacity, &status.used, &status.committed, &status.provisioned]
             .map(|quantity| Bytes(bytes(quantity.as_ref())));
     // A status does not say how much of the guaranteed space is taken. Thick volumes take theirs at creation.
-    let claim = Claim {
+    let claim = CommittedSpace {
         guaranteed,
         promised: Bytes(provisioned.0.saturating_sub(guaranteed.0)),
         held: guaranteed,
         checksummed: checksums.into(),
-        ..Claim::default()
+        ..CommittedSpace::default()
     };
     let over = pool.over_provisioning_percent.map(|percent| OverProvisioning(percent.unsigned_abs()));
     // The size of the checksum table follows from the allocation unit and the number of disks.

@@ -5,7 +5,7 @@
 //! counts as down, such as the move of a target.
 
 use crate::command::FeatureLevel;
-use crate::cordon::{Cordon, CordonPhase, CordonReview, DrainPolicy, Presence, Verdict};
+use crate::cordon::{Cordon, CordonPhase, CordonReview, CordonTransition, DrainPolicy, Presence};
 use crate::ids::{MemberId, NodeName};
 use crate::node::{Node, Problem};
 use crate::replication::{Drain, Replica, Replication, Stage};
@@ -61,12 +61,12 @@ impl State {
         cordon: &Cordon,
         presence: &Presence,
         guests: Option<Problem>,
-    ) -> Verdict {
+    ) -> CordonTransition {
         let (survey, from) = (Survey { state: self, node, cordon, presence }, cordon.phase);
         if from == CordonPhase::Returning {
             let obstacle = survey.backlog().map(|why| Problem::new("NodeReturning", why));
             let to = obstacle.is_some().then_some(from);
-            return Verdict { node: node.clone(), from, to, obstacle, warning: None };
+            return CordonTransition { node: node.clone(), from, to, obstacle, warning: None };
         }
         let (to, obstacle) = match survey.danger().or(guests) {
             danger if from == CordonPhase::Released => (from, danger.or_else(|| survey.delay())),
@@ -76,7 +76,7 @@ impl State {
                 None => (CordonPhase::Released, None),
             },
         };
-        Verdict { node: node.clone(), from, to: Some(to), obstacle, warning: survey.warning() }
+        CordonTransition { node: node.clone(), from, to: Some(to), obstacle, warning: survey.warning() }
     }
 }
 
