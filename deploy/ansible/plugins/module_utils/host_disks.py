@@ -38,7 +38,7 @@ NVME_NAME = re.compile(
 
 
 @dataclass
-class Verdict:
+class DiskFinding:
     """Result for one disk. With neither a problem nor a cluster, Basalt may take it or has taken it."""
 
     problem: str = ""
@@ -58,37 +58,41 @@ class Disks:
         self.system = system
         self._names: dict[tuple[int, ...], str] = {}
 
-    def judge(self, name: str, is_vfio: bool, slow: list[Verdict] | None = None) -> Verdict:
+    def judge(self, name: str, is_vfio: bool, slow: list[DiskFinding] | None = None) -> DiskFinding:
         """Judges a disk of a pool, or of a cache if `slow` has the verdicts on its pool's disks."""
         if slow is not None and not name.startswith("/"):
-            return Verdict("is not an absolute path, which a cache needs", "name its link in /dev/disk/by-id")
+            return DiskFinding(
+                "is not an absolute path, which a cache needs", "name its link in /dev/disk/by-id"
+            )
         nvme = NVME_NAME.fullmatch(name)
         if not nvme and (not name.startswith("/") or {".", ".."} & set(name.split("/"))):
-            return Verdict("is neither an absolute path nor an NVMe disk", "name its link in /dev/disk/by-id")
+            return DiskFinding(
+                "is neither an absolute path nor an NVMe disk", "name its link in /dev/disk/by-id"
+            )
         path = nvme_namespace(self.system, nvme) if nvme else self.system.path(name)
         if path and UNSTABLE_NAME.fullmatch(name):
-            return Verdict("may be another disk after a reboot", f"name it as {self._stable_name(path)}")
+            return DiskFinding("may be another disk after a reboot", f"name it as {self._stable_name(path)}")
         if not path or not path.exists():
             # The kernel does not show a disk that the daemon drives itself.
             if any(":" in entry.name for entry in self.system.entries("/sys/bus/pci/drivers/vfio-pci")) and (
                 is_vfio or nvme
             ):
-                return Verdict()
-            return Verdict("does not exist", "correct its name; `ls -l /dev/disk/by-id` lists the disks")
+                return DiskFinding()
+            return DiskFinding("does not exist", "correct its name; `ls -l /dev/disk/by-id` lists the disks")
         try:
             return self._judge_present(name, path, slow)
         except OSError as error:
-            return Verdict(
+            return DiskFinding(
                 f"cannot be read: {error.strerror}", "check the disk, or take it out of the inventory"
             )
 
-    def _judge_present(self, name: str, path: Path, slow: list[Verdict] | None) -> Verdict:
+    def _judge_present(self, name: str, path: Path, slow: list[DiskFinding] | None) -> DiskFinding:
         status = path.stat()
         if not stat.S_ISBLK(status.st_mode) and not stat.S_ISREG(status.st_mode):
-            return Verdict("is neither a block device nor a file", "name a disk")
+            return DiskFinding("is neither a block device nor a file", "name a disk")
         key = identity(status)
         if key in self._names:
-            return Verdict(f"is the same disk as {self._names[key]}", "name each disk once")
+            return DiskFinding(f"is the same disk as {self._names[key]}", "name each disk once")
         self._names[key] = name
         with path.open("rb") as disk:
             # The daemon writes past the page cache.
@@ -102,20 +106,20 @@ class Disks:
                     str(uuid.UUID(bytes=first[offset:][it])) for it in (CLUSTER_FIELD, POOL_FIELD)
                 )
                 if slow is not None:
-                    return Verdict(f"holds the pool {pool}", "name a blank disk for the cache")
-                return Verdict(cluster=cluster, pool=pool)
+                    return DiskFinding(f"holds the pool {pool}", "name a blank disk for the cache")
+                return DiskFinding(cluster=cluster, pool=pool)
         cache = cache_in(first)
         if cache and (owner := next((it for it in slow or [] if it.pool == cache.pool), None)):
             return owner
         process, program = self._open_files.get(key, ("", ""))
         if program == "basaltd":
-            return Verdict()
+            return DiskFinding()
         use = self._use_by_kernel(path, status) or (process and f"is open in process {process} ({program})")
         if use:
-            return Verdict(use, "end that use and wipe the disk, or name another disk")
+            return DiskFinding(use, "end that use and wipe the disk, or name another disk")
         if cache and (cache.is_dirty or slow is None):
             remedy = f"name another disk; if that pool may be lost: basaltd pool wipe {name} --force {name}"
-            return Verdict(f"holds the cache of the pool {cache.pool}", remedy)
+            return DiskFinding(f"holds the cache of the pool {cache.pool}", remedy)
         if not cache and (first.strip(b"\0") or last.strip(b"\0")):
             kinds = self.system.execute(
                 ["blkid", "-p", "-o", "value", "-s", "TYPE", "-s", "PTTYPE", str(path)]
@@ -123,11 +127,11 @@ class Disks:
             remedy = (
                 "name another disk; if its data may be lost, overwrite its first and last MiB with zeroes"
             )
-            return Verdict(f"holds data ({', '.join(kinds.split()) or 'of an unknown kind'})", remedy)
+            return DiskFinding(f"holds data ({', '.join(kinds.split()) or 'of an unknown kind'})", remedy)
         size_min = DISK_BYTES_MIN if slow is None else CACHE_BYTES_MIN
         if size < size_min:
-            return Verdict(f"has only {size} bytes", f"name a disk of at least {size_min >> 20} MiB")
-        return Verdict()
+            return DiskFinding(f"has only {size} bytes", f"name a disk of at least {size_min >> 20} MiB")
+        return DiskFinding()
 
     def _use_by_kernel(self, path: Path, status: os.stat_result) -> str:
         system, real = self.system, os.path.realpath(path)

@@ -284,7 +284,7 @@ def majority_obstacle(members: list[Json], stopping: list[int]) -> str | None:
 
 
 def guest_obstacle(volumes: list[Json], node: str) -> str | None:
-    """Names the volumes whose guests do not reconnect (`guests_on` in controlplane/model/src/cordon_review.rs)."""
+    """Names the volumes whose guests do not reconnect (`guests_on` in the model's cordon_review.rs)."""
     named = listed(
         [
             with_claim(volume)
