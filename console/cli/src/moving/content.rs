@@ -65,7 +65,7 @@ impl Head {
     /// Refuses content that describes more than its `length` in bytes. An MBR has sectors of `sector` bytes.
     pub(super) fn check_whole(&self, length: u64, sector: u64) -> anyhow::Result<()> {
         let table = self.gpt_end().or_else(|| self.mbr_end(sector)).map(|end| ("partition table", end));
-        match table.or_else(|| self.file_system_end()).or_else(|| superblocks::end(self, length)) {
+        match table.or_else(|| superblocks::end(self, length)) {
             Some((what, end)) if end > length => bail!(
                 "it is incomplete, since it has {length} bytes and its {what} describes {end}: copy or \
                  download it again, or give --allow-truncated if it was shortened on purpose"
@@ -96,17 +96,6 @@ impl Head {
         let used = entries.into_iter().filter(|at| !matches!(self.0[at + 4], 0 | 0xee));
         used.map(|at| (self.little_endian(at + 8..at + 12) + self.little_endian(at + 12..at + 16)) * sector)
             .max()
-    }
-
-    /// Returns the file system and its size: `sb_dblocks` of `sb_blocksize`, or `s_blocks_count_lo` and, with
-    /// the feature `64bit`, `s_blocks_count_hi`.
-    fn file_system_end(&self) -> Option<(&'static str, u64)> {
-        let (name, ext4_block) = self.file_system()?;
-        if name == "xfs" {
-            return Some((name, self.big_endian(8..16).saturating_mul(self.big_endian(4..8))));
-        }
-        let high = if self.0[1_120] & 0x80 == 0 { 0 } else { self.little_endian(1_360..1_364) };
-        Some((name, ((high << 32) | self.little_endian(1_028..1_032)).saturating_mul(ext4_block)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Sizes that the headers of raw block content state. `content` has the partition tables, ext4 and xfs.
+//! Sizes that the headers of raw block content state. `content` has the partition tables.
 
 use serde_json::{Map, Value};
 
@@ -14,9 +14,16 @@ const LUKS2_JSON: usize = 4_096;
 /// Returns the name of the content, and the least length that it needs. The source has `length` bytes.
 pub(super) fn end(head: &Head, length: u64) -> Option<(&'static str, u64)> {
     let number = |at: usize, bytes: usize| head.little_endian(at..at + bytes);
-    // Formats that begin at byte 0 go first, because a later signature may be a former content's.
+    // Signatures far from byte 0 go last, because they may be a former content's.
     Some(if head.has(0, b"LUKS\xba\xbe") {
         ("LUKS header", luks_end(head, length))
+    } else if let Some((name @ "xfs", _)) = head.file_system() {
+        // `sb_dblocks` and `sb_blocksize` of Linux's `xfs_dsb`.
+        (name, head.big_endian(8..16).saturating_mul(head.big_endian(4..8)))
+    } else if let Some((name, block)) = head.file_system() {
+        // `s_blocks_count_lo` of `ext4_super_block` and, with the feature `64bit`, `s_blocks_count_hi`.
+        let high = if number(1_120, 1) & 0x80 == 0 { 0 } else { number(1_360, 4) };
+        (name, ((high << 32) | number(1_028, 4)).saturating_mul(block))
     } else if head.has(3, b"NTFS    ") {
         // `sectors_per_volume` and `bytes_per_sector` of Linux's `NTFS_BOOT`.
         ("NTFS", number(40, 8).saturating_mul(number(11, 2)))
@@ -111,5 +118,7 @@ mod tests {
         let fixed = br#"{"segments":{"0":{"offset":"16777216","size":"1048576","sector_size":512}}}"#;
         assert_eq!(fits(&[LUKS2, (4_096, fixed)], lengths), [false, false, true]);
         assert!(check(&[LUKS2, (4_096, br#"{"keysl"#)], 4_103).is_err());
+        // The header of LUKS counts, whatever else the bytes behind it look like.
+        assert!(check(&[LUKS2, (1_080, b"\x53\xef"), (4_096, fixed)], 16 << 20).is_err());
     }
 }
