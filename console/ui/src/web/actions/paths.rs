@@ -1,7 +1,7 @@
 //! Paths of objects' fields, such as `spec.retention.age`, in the words of the forms.
 
-/// Paths, each with the form's field that sets it, and the words for it.
-const PATHS: [(&str, &str, &str); 26] = [
+/// Paths, each with the form's field that sets it, and the words for both.
+const PATHS: [(&str, &str, &str); 25] = [
     ("metadata.name", "name", "the name"),
     ("metadata.namespace", "namespace", "the namespace"),
     ("spec.size", "size", "the size"),
@@ -26,9 +26,10 @@ const PATHS: [(&str, &str, &str); 26] = [
     ("spec.selector.matchLabels", "labels", "the labels"),
     ("spec.selector.namespaces", "namespaces", "the namespaces"),
     ("spec.retention.count", "count", "the number to keep"),
-    ("spec.retention", "count", "the retention"),
     ("spec.retention.age", "age", "the age"),
 ];
+/// Paths that several fields set, each with the field that gets the focus, and the words for the path.
+const GROUPS: [(&str, &str, &str); 1] = [("spec.retention", "count", "the retention")];
 
 /// Returns a message with the forms' words in place of paths. A path that no form sets stays.
 pub(super) fn reworded(message: &str) -> String {
@@ -51,7 +52,7 @@ pub(super) fn words_for(field: &'static str) -> &'static str {
 
 fn find(word: &str) -> Option<(&'static str, &'static str, &'static str)> {
     let word = word.trim_end_matches([':', ',', ';', '.']);
-    PATHS.into_iter().find(|(path, _, _)| *path == word)
+    PATHS.into_iter().chain(GROUPS).find(|(path, _, _)| *path == word)
 }
 
 #[cfg(test)]
@@ -70,6 +71,13 @@ mod tests {
         let message = "spec.pools[].disks must be absolute paths";
         assert_eq!(reworded(message), "the disks must be absolute paths");
         assert_eq!(field_in(message), Some("disk"));
+    }
+
+    #[test]
+    fn a_field_has_the_same_words_under_each_of_its_paths() {
+        for (path, field, words) in PATHS {
+            assert_eq!(words_for(field), words, "{path}");
+        }
     }
 
     #[test]
