@@ -152,7 +152,7 @@ impl DeadNodes {
                 );
                 tracing::info!(node = node.name_any(), "{note}");
                 let event = Event { kind: EventKind::Warning, reason: "PodDeleted".to_owned(), note };
-                self.recorder.publish(node.object_ref(&()), &event).await?;
+                self.recorder.publish(node, &event).await?;
             }
         }
         Ok(())

@@ -13,7 +13,7 @@ use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, Patch, PatchParams, PostParams};
-use kube::{Client, Error};
+use kube::{Client, Error, Resource};
 use serde_json::json;
 
 use crate::expiring::ExpiringMap;
@@ -57,8 +57,13 @@ impl Recorder {
         Self { api: Api::namespaced(client, NAMESPACE), instance, published }
     }
 
-    /// Publishes an event about a cluster-scoped object.
-    pub(crate) async fn publish(&self, regarding: ObjectReference, event: &plan::Event) -> Result<(), Error> {
+    /// Publishes an event about a cluster-scoped object, with the object's claim if it has one.
+    pub(crate) async fn publish<K: Resource<DynamicType = ()> + Sync>(
+        &self,
+        object: &K,
+        event: &plan::Event,
+    ) -> Result<(), Error> {
+        let (regarding, event) = (object.object_ref(&()), with_claim(event, object.meta()));
         let key = EventKey {
             uid: regarding.uid.clone(),
             kind: match event.kind {
@@ -114,7 +119,7 @@ impl Recorder {
 
 /// Returns the event with the claim of its object, if that has one. The claim comes first, because a long
 /// note is cut.
-pub(crate) fn with_claim(event: &plan::Event, object: &ObjectMeta) -> plan::Event {
+fn with_claim(event: &plan::Event, object: &ObjectMeta) -> plan::Event {
     of_claim(event, object.annotations.as_ref().and_then(|all| all.get(CLAIM_ANNOTATION)).map(String::as_str))
 }
 

@@ -228,7 +228,7 @@ impl Schedules {
 
     async fn publish(&self, schedule: &Schedule, event: &Event) {
         tracing::info!(schedule = schedule.name_any(), reason = event.reason, "{}", event.note);
-        if self.recorder.publish(schedule.object_ref(&()), event).await.is_err() {
+        if self.recorder.publish(schedule, event).await.is_err() {
             meters::event_lost();
         }
     }

@@ -11,7 +11,7 @@ use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
 use thiserror::Error;
 
-use crate::events::{Recorder, with_claim};
+use crate::events::Recorder;
 use crate::managed::Managed;
 use crate::overwritten::Overwritten;
 
@@ -133,7 +133,7 @@ impl Store {
     /// # Errors
     /// [`StoreError`]
     pub async fn publish<K: Managed>(&self, object: &K, event: &plan::Event) -> Result<(), StoreError> {
-        Ok(self.recorder.publish(object.object_ref(&()), &with_claim(event, object.meta())).await?)
+        Ok(self.recorder.publish(object, event).await?)
     }
 
     /// Reads the definition (CRD) of a kind. Without a resource version the apiserver asks etcd, not its

@@ -16,7 +16,6 @@ use zeroize::Zeroizing;
 
 use super::Backups;
 use crate::control_plane::{ControlPlane as _, ControlPlaneError};
-use crate::events::with_claim;
 use crate::{grpc, keys, meters};
 
 impl Backups<'_> {
@@ -72,10 +71,10 @@ impl Backups<'_> {
     }
 
     async fn write(&self, object: &Object, change: Change, events: &[Event]) -> Result<Reply, Problem> {
-        let (resource, metadata, reference) = match object {
-            Object::Target(it) => (ApiResource::erase::<BackupTarget>(&()), it.meta(), it.object_ref(&())),
-            Object::Backup(it) => (ApiResource::erase::<Backup>(&()), it.meta(), it.object_ref(&())),
-            Object::Volume(it) => (ApiResource::erase::<Volume>(&()), it.meta(), it.object_ref(&())),
+        let (resource, metadata) = match object {
+            Object::Target(it) => (ApiResource::erase::<BackupTarget>(&()), it.meta()),
+            Object::Backup(it) => (ApiResource::erase::<Backup>(&()), it.meta()),
+            Object::Volume(it) => (ApiResource::erase::<Volume>(&()), it.meta()),
         };
         let api = Api::<DynamicObject>::all_with(self.kube.clone(), &resource);
         let (kind, name) = (&resource.kind, metadata.name.as_deref().unwrap_or_default());
@@ -103,7 +102,12 @@ impl Backups<'_> {
         }
         for event in events {
             tracing::info!(kind, name, reason = event.reason, "{}", event.note);
-            if self.recorder.publish(reference.clone(), &with_claim(event, metadata)).await.is_err() {
+            let published = match object {
+                Object::Target(it) => self.recorder.publish::<BackupTarget>(it, event).await,
+                Object::Backup(it) => self.recorder.publish::<Backup>(it, event).await,
+                Object::Volume(it) => self.recorder.publish::<Volume>(it, event).await,
+            };
+            if published.is_err() {
                 meters::event_lost();
             }
         }

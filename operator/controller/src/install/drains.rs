@@ -19,7 +19,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::{ListParams, Patch, PatchParams};
-use kube::{Client, Resource as _, ResourceExt as _};
+use kube::{Client, ResourceExt as _};
 use kube_runtime::reflector::Store;
 use kube_runtime::watcher;
 use serde_json::{Map, Value, json};
@@ -383,7 +383,7 @@ impl Drains {
                 continue;
             }
             tracing::info!(node = name, reason = event.reason, "{}", event.note);
-            match self.events.publish(node.object_ref(&()), &event).await {
+            match self.events.publish(node.as_ref(), &event).await {
                 Ok(()) => drop(self.told.insert(name, (event, Instant::now()))),
                 Err(error) => tracing::warn!(%error, "an event was not written"),
             }

@@ -15,8 +15,8 @@ use basalt_telemetry::sentence;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::core::v1::{Node, Pod, Secret};
 use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt as _;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
-use kube::{Resource as _, ResourceExt as _};
 use kube_runtime::reflector::Store;
 use serde_json::json;
 
@@ -169,7 +169,7 @@ impl Installer {
             let is_bad = matches!(status.phase, Some(ClusterPhase::Paused | ClusterPhase::Degraded));
             let kind = if is_bad { EventKind::Warning } else { EventKind::Normal };
             let event = Event { kind, reason: condition.reason.clone(), note: condition.message.clone() };
-            if let Err(error) = self.events.publish(cluster.object_ref(&()), &event).await {
+            if let Err(error) = self.events.publish(cluster, &event).await {
                 tracing::warn!(%error, "an event was not written");
             }
         }
@@ -243,7 +243,7 @@ impl Installer {
             }
             Action::Node(action) => {
                 let event = nodes::act(objects, &self.connection, action).await?;
-                if let Err(error) = self.events.publish(cluster.object_ref(&()), &event).await {
+                if let Err(error) = self.events.publish(cluster, &event).await {
                     tracing::warn!(%error, "an event was not written");
                 }
             }

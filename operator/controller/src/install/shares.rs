@@ -30,7 +30,7 @@ use tokio::time::{sleep, timeout};
 
 use super::objects::unless_gone;
 use super::{InstallError, Objects, follow_labelled};
-use crate::events::{Recorder, with_claim};
+use crate::events::Recorder;
 
 /// Pause between passes while a server is being replaced.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
@@ -201,8 +201,7 @@ impl Shares<'_> {
                 state.node, state.cause
             );
             let event = Event { kind: EventKind::Normal, reason: "ShareMoved".to_owned(), note };
-            let event = with_claim(&event, &volume.metadata);
-            if let Err(error) = self.events.publish(volume.object_ref(&()), &event).await {
+            if let Err(error) = self.events.publish(volume, &event).await {
                 tracing::warn!(%error, "an event was not written");
             }
         }
