@@ -1,6 +1,7 @@
 //! Repair of a snapshot from its other holders, before a backup or restore takes its data
 //! (docs/internals/repair.md). A copy has no holders of its own that it could ask later.
 
+use std::mem::discriminant;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -10,7 +11,7 @@ use basalt_ids::VolumeId;
 use basalt_lvol::layout::{PAGE_BYTES, UNIT_BYTES};
 use basalt_lvol::{PoolClient, Verifier, VolumeStatus, aligned_parts};
 use basalt_replica::LocalScrub;
-use basalt_replica_wire::{CallError, SCRUB_BYTES_MAX, Suspects};
+use basalt_replica_wire::{CallError, PageCheck, SCRUB_BYTES_MAX, Suspects};
 
 use super::source::{ATTEMPTS_WITH_ALL, Source};
 use super::{Integrity, LocalCopy};
@@ -101,9 +102,17 @@ pub(crate) async fn mismatched_pages(verifier: &Verifier, range: Range<u64>) -> 
 
 /// Reads a range, and lists the offsets of the pages that are bad or fail their stored checksums.
 async fn damaged_pages(verifier: &Verifier, range: Range<u64>) -> Result<Vec<u64>, IoError> {
-    let checks = range.clone().step_by(PAGE_BYTES).zip(verifier.verify(range.clone()).await?);
-    let mut pages = Vec::from_iter(checks.filter_map(|(at, check)| check.content().is_none().then_some(at)));
-    pages.extend(mismatched_pages(verifier, range).await?);
+    let (checks, mut pages, mut start) = (verifier.verify(range.clone()).await?, Vec::new(), range.start);
+    for run in checks.chunk_by(|one, next| discriminant(one) == discriminant(next)) {
+        let bytes = start..start + run.len() as u64 * UNIT_BYTES;
+        start = bytes.end;
+        match run[0] {
+            PageCheck::Verified(_) => {}
+            PageCheck::Bad(_) => pages.extend(bytes.step_by(PAGE_BYTES)),
+            // The check does not tell a page without a checksum from one that fails an untrusted checksum.
+            PageCheck::Unverified(_) => pages.extend(mismatched_pages(verifier, bytes).await?),
+        }
+    }
     Ok(pages)
 }
 
