@@ -19,6 +19,7 @@ use basalt_proto::{
     peer::{self as proto, peer_client::PeerClient, peer_server::Peer},
 };
 use basalt_raft::{MessageKind, PeerBody, PeerMessage};
+use basalt_telemetry::Outage;
 use tokio::{
     runtime::Handle,
     sync::{mpsc, watch},
@@ -55,9 +56,6 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .without_max_times();
 /// Longest wait of [`BACKOFF`]. A stream that lasted longer starts the back-off again.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Time for which a member may be unreachable, or serve nobody, without a warning. Members start and stop one
-/// after the other.
-pub(crate) const OUTAGE_GRACE: Duration = Duration::from_secs(10);
 
 /// Streams that other members have opened to this one. They carry the refusal of a member whose address is
 /// unknown. There is one entry per member that ever connected, which is few.
@@ -168,21 +166,6 @@ struct Link {
     failed: Option<String>,
 }
 
-/// Series of failures to reach a member.
-#[derive(Debug, Default)]
-struct Outage {
-    since: Option<Instant>,
-    is_logged: bool,
-}
-
-impl Outage {
-    /// Records a failure. Returns true once, when the series has outlasted the grace period.
-    fn needs_warning(&mut self, now: Instant) -> bool {
-        let since = *self.since.get_or_insert(now);
-        now.duration_since(since) >= OUTAGE_GRACE && !std::mem::replace(&mut self.is_logged, true)
-    }
-}
-
 /// Reason why a stream ended.
 #[derive(Debug, thiserror::Error)]
 enum LinkEnd {
@@ -282,7 +265,7 @@ impl Link {
     ) -> Result<std::convert::Infallible, LinkEnd> {
         let address = address.ok_or(LinkEnd::NoAddress)?;
         let channel = self.connect(address).await?;
-        if std::mem::take(&mut self.outage.is_logged) {
+        if self.outage.take_warning() {
             tracing::info!(member = %self.to, %address, "a member can be reached again");
         }
         let (out, outgoing) = mpsc::channel(1);
@@ -401,16 +384,4 @@ async fn next_refusal(
         }
     }
     std::future::pending().await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_an_outage_that_lasts_is_logged_and_only_once() {
-        let (mut outage, start) = (Outage::default(), Instant::now());
-        let ages = [Duration::ZERO, OUTAGE_GRACE / 2, OUTAGE_GRACE, OUTAGE_GRACE * 2];
-        assert_eq!(ages.map(|age| outage.needs_warning(start + age)), [false, false, true, false]);
-    }
 }

@@ -19,7 +19,7 @@ use basalt_proto::{
     peer::peer_server::PeerServer,
 };
 use basalt_raft::{DirectoryDisk, DiskError, PeerRefusal};
-use basalt_telemetry::{Exporter, ExporterConfig, ExporterError, Gate, LogsError, Readiness};
+use basalt_telemetry::{Exporter, ExporterConfig, ExporterError, Gate, LogsError, Outage, Readiness};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{oneshot, watch},
@@ -229,7 +229,7 @@ fn end_of(end: Result<Result<(), Fatal>, oneshot::error::RecvError>) -> Result<(
 /// Keeps readiness and gRPC health in step with the member's status. Returns when the other members refuse it
 /// permanently, which ends the process.
 async fn follow_status(mut status: watch::Receiver<Status>, gate: &Gate, health: &HealthReporter) -> Failure {
-    let mut logged = None;
+    let (mut logged, mut outage) = (None, Outage::default());
     loop {
         let now = status.borrow_and_update().clone();
         let description = describe_status(&now);
@@ -248,15 +248,19 @@ async fn follow_status(mut status: watch::Receiver<Status>, gate: &Gate, health:
                 ServingStatus::NotServing
             }
             None => {
+                outage = Outage::default();
                 gate.open();
                 ServingStatus::Serving
             }
         };
         health.set_service_status("", serving).await;
         let warn_later = async {
-            tokio::time::sleep(peers::OUTAGE_GRACE).await;
             if let Some(reason) = waits_for(&now) {
-                tracing::warn!("this member serves nobody: {reason}");
+                let end = outage.grace_end(tokio::time::Instant::now());
+                tokio::time::sleep_until(end).await;
+                if outage.needs_warning(end) {
+                    tracing::warn!("this member serves nobody: {reason}");
+                }
             }
             std::future::pending().await
         };

@@ -22,6 +22,7 @@ use basalt_proto::node::{
 };
 use basalt_proto::recovery::recovery_client::RecoveryClient;
 use basalt_proto::{NODE_PROTOCOL_VERSION_MAX, NODE_PROTOCOL_VERSION_MIN};
+use basalt_telemetry::Outage;
 use basalt_wire::keys::decode_data_keys;
 use basalt_wire::recovery;
 use basalt_wire::session::{delta, encode_report};
@@ -63,8 +64,6 @@ const URGENT_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 const URGENT_SILENCE_MIN: Duration = Duration::from_secs(2);
 /// Length of a session after which the back-off is reset.
 const SESSION_HOLDS: Duration = Duration::from_secs(3);
-/// Time without a session after which the log warns. An election or a member's restart takes less.
-const QUIET_FOR: Duration = Duration::from_secs(10);
 /// Bounds on what a leader may ask for.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 const SESSION_TIMEOUT_MIN: Duration = Duration::from_millis(500);
@@ -212,7 +211,7 @@ pub(crate) async fn run(config: SessionConfig, mut store: IdentityFile, mut ends
     let mut delays = DIAL_BACKOFF.build();
     let mut told = None;
     let mut timeouts = 0;
-    let mut lost = Instant::now();
+    let mut outage = Outage::default();
     loop {
         let (hinted, endpoints) = (hint.is_some(), config.endpoints.borrow().clone());
         let endpoint = hint.take().unwrap_or_else(|| {
@@ -229,7 +228,7 @@ pub(crate) async fn run(config: SessionConfig, mut store: IdentityFile, mut ends
                 next = endpoints.iter().position(|known| *known == endpoint).unwrap_or(next);
                 let Err(end) = stream.converse(&welcome, &mut store, &mut ends).await;
                 if began.elapsed() > SESSION_HOLDS {
-                    lost = Instant::now();
+                    outage = Outage::default();
                 }
                 end
             }
@@ -259,7 +258,7 @@ pub(crate) async fn run(config: SessionConfig, mut store: IdentityFile, mut ends
         }
         // Once for each kind of reason: the daemon tries again for as long as it takes.
         let (kind, reason) = (std::mem::discriminant(&end), end.to_string());
-        let is_quiet = end.may_pass() && lost.elapsed() < QUIET_FOR;
+        let is_quiet = !outage.has_lasted(Instant::now()) && end.may_pass();
         if told.replace((kind, is_quiet)) == Some((kind, is_quiet)) {
             tracing::debug!(%reason, "still no session with the control plane");
         } else if is_quiet {
