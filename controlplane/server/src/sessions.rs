@@ -116,7 +116,8 @@ struct Reader {
 /// Tells the member that the session is over, however it ends.
 impl Drop for Reader {
     fn drop(&mut self) {
-        if self.driver.send(Input::SessionClosed(self.session)).is_err() {
+        // A member that has stopped needs no notice.
+        if matches!(self.driver.send(Input::SessionClosed(self.session)), Err(crate::driver::Refused::Full)) {
             tracing::warn!(session = self.session.0, "cannot tell the member that a session has ended");
         }
     }

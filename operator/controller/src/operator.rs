@@ -9,7 +9,7 @@ use basalt_client::Client as ControlClient;
 use basalt_crds::{Snapshot, StorageNode, Volume};
 use basalt_model::Revision;
 use basalt_plan::Definition;
-use basalt_telemetry::{Gate, Readiness};
+use basalt_telemetry::{Gate, Outage, Readiness};
 use futures::StreamExt as _;
 use kube::{Api, Client};
 use kube_runtime::controller::{Config as LoopConfig, Controller};
@@ -340,7 +340,7 @@ async fn follow(client: ControlClient, watch_cache: &WatchCache, triggers: &Trig
 async fn probe(client: ControlClient, gate: &Gate, reachable: &watch::Sender<bool>) {
     let mut ticks = tokio::time::interval(PROBE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut first, mut level) = (true, None);
+    let (mut outage, mut level) = (Outage::default(), None);
     loop {
         ticks.tick().await;
         let answer = client.cluster_status().await;
@@ -348,13 +348,16 @@ async fn probe(client: ControlClient, gate: &Gate, reachable: &watch::Sender<boo
         let changed =
             reachable.send_if_modified(|last| std::mem::replace(last, answer.is_ok()) != answer.is_ok());
         match &answer {
-            Err(error) if changed || first => {
+            Err(error) if outage.needs_warning(tokio::time::Instant::now()) => {
                 tracing::warn!(%error, "the control plane cannot be reached; will try again");
             }
-            Ok(_) if changed => tracing::info!("the control plane answers"),
+            Err(error) if changed => tracing::info!(%error, "the control plane does not answer"),
+            Ok(_) if changed => {
+                outage = Outage::default();
+                tracing::info!("the control plane answers");
+            }
             Ok(_) | Err(_) => {}
         }
-        first = false;
         // A higher level changes the logins and secrets that volumes may take.
         if let Ok(status) = &answer
             && level.replace(status.level).is_some_and(|before| before != status.level)

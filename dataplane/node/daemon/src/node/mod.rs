@@ -224,7 +224,8 @@ async fn shut_down(
         tracing::warn!("the disks are too slow: unflushed writes may be lost if the machine stops");
     }
     if tokio::time::timeout(HANDOVER_MAX, follow::handover(desired_states)).await.is_err() {
-        tracing::warn!("some volumes have no other target yet: their hosts wait");
+        // That is usual for a lone replica, and for the last node of a cluster that is being stopped.
+        tracing::info!("some volumes have no other target yet: their hosts wait");
     }
     let (finished, is_finished) = oneshot::channel();
     if finish.send(finished).is_ok() && tokio::time::timeout(FINISH_MAX, is_finished).await.is_err() {
