@@ -19,6 +19,9 @@ use crate::disks::spec::named_uuid;
 use crate::disks::{claims, identity};
 
 const FOLDER: &str = "caches";
+/// Starts of the links that udev makes only for disks of other drivers than NVMe's (systemd's
+/// `60-persistent-storage.rules`). A name such as `/dev/sdf` proves nothing: clouds link those to NVMe disks.
+const NOT_NVME: [&str; 5] = ["ata-", "scsi-3", "usb-", "virtio-", "wwn-0x"];
 
 /// Content of a slow disk's file, which is named after that disk's identity.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -202,18 +205,15 @@ impl Cached<'_> {
 /// Fails if a disk that the user-space driver is about to open may have a cache, or be a dirty one.
 ///
 /// Records know a disk by the names that the kernel gives it, its partitions or a logical volume on it, and
-/// binding it to vfio-pci ends those. So each device that the kernel no longer shows may be this disk. A
-/// clean cache counts too, because writes that bypass it would make it stale.
+/// binding it to vfio-pci ends those. So each device that the kernel no longer shows may be this disk, unless
+/// its link names another bus. A clean cache counts too, because writes that bypass it would make it stale.
 pub(super) fn refuse_hidden(state: &Path) -> anyhow::Result<()> {
-    // The path of a file is canonical, so a link always led to a device.
-    let is_device =
-        |path: &Path| (path.starts_with("/dev") && !path.starts_with("/dev/shm")) || path.is_symlink();
     for file in files(state) {
         let Some(Record { disk, cache, label: Some((.., dirty)), .. }) = read(&file)? else { continue };
         let is_shown = identity::of(&disk).ok().flatten().is_some_and(|it| file_of(state, &it) == file);
-        let hidden = if is_device(&disk) && !is_shown {
+        let hidden = if may_be_nvme(&disk) && !is_shown {
             &disk
-        } else if dirty && is_device(&cache) && !cache.exists() {
+        } else if dirty && may_be_nvme(&cache) && !cache.exists() {
             &cache
         } else {
             continue;
@@ -226,6 +226,14 @@ pub(super) fn refuse_hidden(state: &Path) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+/// Returns true if a record's path may have led to an NVMe disk, or to a device on one.
+fn may_be_nvme(path: &Path) -> bool {
+    let id = path.strip_prefix("/dev/disk/by-id").ok().and_then(Path::to_str);
+    let is_of_other_bus = id.is_some_and(|id| NOT_NVME.iter().any(|start| id.starts_with(start)));
+    // The path of a file is canonical, so a link always led to a device.
+    !is_of_other_bus && ((path.starts_with("/dev") && !path.starts_with("/dev/shm")) || path.is_symlink())
 }
 
 /// Returns the file of the slow disk with this identity.
@@ -301,6 +309,14 @@ mod tests {
         // Another disk has taken the name.
         fs::write(&gone, "").unwrap();
         assert_eq!(admits(&hidden, &shown), [true, false, false]);
+    }
+
+    #[test]
+    fn only_a_link_that_names_another_bus_rules_an_nvme_disk_out() {
+        let by_id = |id: &str| may_be_nvme(&Path::new("/dev/disk/by-id").join(id));
+        assert_eq!(["ata-WD_1", "wwn-0x5000c5", "scsi-35000c5-part1", "virtio-a"].map(by_id), [false; 4]);
+        assert_eq!(["nvme-ata-1", "wwn-eui.1", "dm-name-slow", "md-uuid-1"].map(by_id), [true; 4]);
+        assert!(may_be_nvme(Path::new("/dev/sdf")) && may_be_nvme(Path::new("/dev/ata-group/slow")));
     }
 
     #[test]
