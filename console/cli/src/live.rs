@@ -266,8 +266,7 @@ async fn follow(
 
 async fn summary(client: &Client) -> anyhow::Result<Summary> {
     let status = client.cluster_status().await?;
-    let operations =
-        basalt_problems::read_operations(client, crate::rebalance::summary).await?;
+    let operations = basalt_problems::read_operations(client, crate::rebalance::summary).await?;
     Ok(Summary { status, members: cluster::members(client).await?, operations })
 }
 

@@ -2,7 +2,7 @@
 
 use anyhow::bail;
 use basalt_client::Client;
-use basalt_model::{Mutation, RunningTime, TrashItem, VolumeId};
+use basalt_model::{Mutation, RunningTime, TrashItem, VolumeId, former_name};
 use basalt_problems::printable;
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -92,8 +92,16 @@ fn claim(claims: &Claims, item: &TrashItem) -> Option<String> {
             let claim = claims.named(volume.as_str()).filter(|_| volume.as_str().starts_with(GENERATED))?;
             Some(format!("{claim} (snapshot)"))
         }
-        None => claims.replaced_title(item.id, &item.name).or_else(|| item.claim.as_deref().map(printable)),
+        None => claims.replaced_title(item.id, &item.name).or_else(|| {
+            let claim = printable(item.claim.as_deref()?);
+            Some(if is_replaced(item) { format!("{claim} (replaced content)") } else { claim })
+        }),
     }
+}
+
+/// Returns true for content that a revert has replaced. Its claim stands for the volume, and not for it.
+fn is_replaced(item: &TrashItem) -> bool {
+    item.name == former_name(item.id).as_str()
 }
 
 async fn purge(
@@ -158,8 +166,11 @@ fn kept_for(retention: RunningTime) -> String {
 /// Finds an entry by id, name or claim. A name or claim may be ambiguous.
 fn choose<'a>(trash: &'a [TrashItem], what: &str) -> anyhow::Result<&'a TrashItem> {
     let id: Option<VolumeId> = what.parse().ok();
-    let is_meant =
-        |item: &&TrashItem| Some(item.id) == id || item.name == what || item.claim.as_deref() == Some(what);
+    let is_meant = |item: &&TrashItem| {
+        Some(item.id) == id
+            || item.name == what
+            || (item.claim.as_deref() == Some(what) && !is_replaced(item))
+    };
     let found: Vec<_> = trash.iter().filter(is_meant).collect();
     match found.as_slice() {
         [item] => Ok(item),
@@ -252,6 +263,14 @@ mod tests {
         let shown = document(&item(1, "a"));
         assert_eq!((&shown["sizeBytes"], &shown["remainingSeconds"]), (&json!(1 << 20), &json!(90)));
         assert_eq!((&shown["kind"], &shown["snapshotOf"]), (&json!("volume"), &Value::Null));
+    }
+
+    #[test]
+    fn replaced_content_shows_its_claim_and_is_not_purged_by_it() {
+        let of = |id| TrashItem { claim: Some("shop/db".to_owned()), ..item(id, "v") };
+        let trash = [TrashItem { name: former_name(of(1).id).to_string(), ..of(1) }, of(2)];
+        assert_eq!(claim(&Claims::default(), &trash[0]).unwrap(), "shop/db (replaced content)");
+        assert_eq!(choose(&trash, "shop/db").unwrap().id, trash[1].id);
     }
 
     #[test]

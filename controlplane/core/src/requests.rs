@@ -5,8 +5,8 @@ use crate::member::Member;
 use crate::pending::{Batch, PendingRead, Proposal, Purpose, Topic};
 use basalt_clock::{mark, planted};
 use basalt_model::{
-    Body, Command, CommittedSpace, MemberId, Mutation, Outcome, Placement, Receipt, Refusal,
-    RequestId, RequestKey, Revision, VolumeId,
+    Body, Command, CommittedSpace, MemberId, Mutation, Outcome, Placement, Receipt, Refusal, RequestId,
+    RequestKey, Revision, VolumeId,
 };
 use basalt_raft::{Disk, ProposeError};
 use fnv::FnvHasher;

@@ -111,7 +111,8 @@ pub struct TrashItem {
     pub reclaimable: Option<Bytes>,
     /// True once its node is told to purge it. From then on it cannot be restored.
     pub purging: bool,
-    /// Last claim of a volume, as `NAMESPACE/NAME`.
+    /// Last claim of a volume, as `NAMESPACE/NAME`. Content that a revert has replaced has that of its volume
+    /// while both are in the trash.
     pub claim: Option<String>,
     /// Settings that a restore must repeat; `None` for a snapshot, and from a member that does not report
     /// them.
@@ -285,6 +286,16 @@ impl Trash {
         Some(volume)
     }
 
+    /// Returns the deleted volume whose revert has replaced this content, or else the content itself.
+    fn owner_of<'a>(&'a self, content: &'a Volume) -> &'a Volume {
+        if content.reverts.is_none() || content.name != content.former_name() {
+            return content;
+        }
+        let mut others =
+            self.entries.keys().filter(|id| **id != content.id).filter_map(|id| self.volume(*id));
+        others.find(|volume| volume.is_or_was(content.id)).unwrap_or(content)
+    }
+
     /// Converts an entry for display.
     pub fn item(&self, entry: &Trashed) -> TrashItem {
         TrashItem {
@@ -301,7 +312,7 @@ impl Trash {
             reclaimable: entry.reclaimable,
             purging: entry.purge.is_some(),
             claim: match &entry.data {
-                TrashedData::Volume(volume) => volume.last_claim().map(str::to_owned),
+                TrashedData::Volume(volume) => self.owner_of(volume).last_claim().map(str::to_owned),
                 TrashedData::Snapshot(_) => None,
             },
             former: match &entry.data {

@@ -43,7 +43,6 @@ const ABSENCE_MAX: Duration = Duration::from_secs(60);
 /// Least time between two fetches that only repair an import, so that a failing disk delays no promotion.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
 
-
 /// Returns the reason why a Volume's restore does not let it be created yet.
 pub(crate) fn wait_reason(object: &crds::Volume) -> Option<ConditionReason> {
     let spec = object.spec.restore.as_ref()?;

@@ -111,6 +111,17 @@ fn a_discard_without_a_trash_leaves_the_volume_and_its_snapshots() {
 }
 
 #[test]
+fn former_content_in_the_trash_has_the_claim_of_its_deleted_volume() {
+    let mut played = with_snapshot(replicated(1));
+    let record = r#"{"binding":{"namespace":"shop","claim":"db"}}"#.into();
+    played.apply(Body::SetClaimRecord { name: name(0), uid: None, record }).unwrap();
+    let first = played.volume().id;
+    [to(), Discard].into_iter().for_each(|action| act(&mut played, action).unwrap());
+    played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
+    assert_eq!(played.state.trash().find(first).unwrap().claim.as_deref(), Some("shop/db"));
+}
+
+#[test]
 fn former_content_is_deleted_with_its_volume_unless_it_was_adopted() {
     for is_adopted in [false, true] {
         let mut played = with_snapshot(replicated(1));
