@@ -21,6 +21,9 @@ pub struct DesiredVolume {
     pub epoch: Epoch,
     /// Name for people, also in the records on the disks; at most 253 bytes.
     pub name: String,
+    /// Present or last claim of a volume as `NAMESPACE/NAME`. Only the log uses it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// Name of the pool that holds the data.
     pub pool: String,
     /// Size in bytes, a multiple of 4096.

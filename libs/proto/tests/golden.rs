@@ -432,6 +432,7 @@ fn space() {
     golden(&api::PoolStatus { foreign_id: "p".to_owned(), ..Default::default() }, "720170");
     golden(&node::DesiredVolume { expendable: true, ..Default::default() }, "b80101");
     golden(&node::DesiredVolume { in_backup: true, ..Default::default() }, "c80101");
+    golden(&node::DesiredVolume { claim: Some("a/b".into()), ..Default::default() }, "d20103612f62");
     let report = node::SpaceReport { charged_bytes: 1, exclusive_bytes: 2, reserved_bytes: 3 };
     let space = [("v".into(), report)].into();
     golden(&node::NodeReport { space, ..Default::default() }, "ba010b0a01761206080110021803");

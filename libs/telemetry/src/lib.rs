@@ -6,6 +6,7 @@
 //!
 //! Begin with [`Exporter::start_with`] and [`Readiness`].
 
+mod claims;
 mod exporter;
 mod exposition;
 mod logs;
@@ -13,6 +14,7 @@ mod outage;
 mod readiness;
 mod sentence;
 
+pub use claims::name_claims;
 pub use exporter::{Collector, Exporter, ExporterConfig, ExporterError};
 pub use exposition::{Exposition, Family, HistogramFamily};
 pub use logs::{LogFormat, LogsError, init_logs};

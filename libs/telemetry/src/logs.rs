@@ -4,6 +4,8 @@ use std::{fmt, io, panic, str::FromStr};
 
 use tracing_subscriber::{EnvFilter, filter::ParseError, fmt as format, prelude::*, util::TryInitError};
 
+use crate::claims::WithClaim;
+
 /// Environment variable that overrides the filter.
 const FILTER_VARIABLE: &str = "BASALT_LOG";
 
@@ -69,9 +71,13 @@ pub fn init_logs(format: LogFormat, filter: &str) -> Result<(), LogsError> {
     let registry = tracing_subscriber::registry().with(directives);
     match format {
         LogFormat::Text => {
-            registry.with(format::layer().with_writer(io::stderr).with_ansi(false)).try_init()?;
+            let layer = format::layer().with_writer(io::stderr).with_ansi(false);
+            registry.with(layer.map_event_format(|inner| WithClaim(inner, format))).try_init()?;
         }
-        LogFormat::Json => registry.with(format::layer().json().with_writer(io::stderr)).try_init()?,
+        LogFormat::Json => {
+            let layer = format::layer().json().with_writer(io::stderr);
+            registry.with(layer.map_event_format(|inner| WithClaim(inner, format))).try_init()?;
+        }
     }
     log_panics();
     Ok(())

@@ -20,7 +20,7 @@ impl State {
         own.map_or(self.trash.retention(), |retention| retention.min(Retention::MAX))
     }
 
-    /// Stores the record. Nodes do not need it, so no desired state changes.
+    /// Stores the record. Nodes get only the name of the claim, for their logs.
     pub(super) fn record_claim(
         &mut self,
         context: &mut Context<'_>,
@@ -33,6 +33,9 @@ impl State {
         RecordedClaim::check_length(record.as_str())?;
         let record = (!record.as_str().is_empty()).then(|| record.clone());
         self.touch_volume(context, id, |volume| volume.claim_record = record);
+        if self.level >= FeatureLevel::RELEASE_0_4 {
+            self.mark_desired_changed(context, id);
+        }
         Ok(Receipt::Volume { id })
     }
 }

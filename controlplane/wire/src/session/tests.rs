@@ -29,6 +29,7 @@ fn desired() -> DesiredNode {
         nqn: "nqn.2026-01.storage.basalt:volume:2".into(),
         expendable: true,
         in_backup: true,
+        claim: Some("shop/db".to_owned()),
         provenance: Some(basalt_ids::Provenance::new(5, 2, "{}".into())),
         nsid: 1,
         uuid: [7; 16],

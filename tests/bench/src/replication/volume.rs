@@ -329,6 +329,7 @@ fn volume_order(size: u64, replication: Option<DesiredReplication>) -> DesiredVo
         nqn: NQN.to_owned(),
         expendable: false,
         in_backup: false,
+        claim: None,
         provenance: None,
         nsid: 1,
         uuid: id.to_bytes(),

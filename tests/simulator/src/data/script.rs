@@ -157,6 +157,7 @@ impl Script {
             nqn: nqn(id),
             expendable: false,
             in_backup: false,
+            claim: None,
             provenance: None,
             nsid: 1,
             uuid: id.to_bytes(),

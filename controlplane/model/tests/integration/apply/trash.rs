@@ -434,6 +434,19 @@ fn an_unreadable_record_is_never_proposed_but_one_in_the_log_is_applied() {
 }
 
 #[test]
+fn a_node_learns_the_claim_of_its_volume_from_level_21_on() {
+    for (level, claim) in [(FeatureLevel::RELEASE_0_3, None), (FeatureLevel::RELEASE_0_4, Some("shop/db"))] {
+        let mut state = with_data_at(level, true);
+        let before = state.desired(&node(1)).unwrap().revision;
+        let record = r#"{"binding":{"namespace":"shop","claim":"db"}}"#.into();
+        apply(&mut state, Body::SetClaimRecord { name: name(1), uid: uid(1), record });
+        let desired = state.desired(&node(1)).unwrap();
+        assert_eq!(desired.volumes[0].claim.as_deref(), claim);
+        assert_eq!(desired.revision != before, claim.is_some());
+    }
+}
+
+#[test]
 fn a_snapshot_comes_back_too() {
     let mut state = with_data(true);
     apply(&mut state, snapshot(1, 1, 1, 2, false));

@@ -315,6 +315,7 @@ pub(crate) fn wanted(number: u8, size: u64) -> DesiredVolume {
         nqn: format!("nqn.2026-01.storage.basalt:volume:{number}"),
         expendable: false,
         in_backup: false,
+        claim: None,
         provenance: None,
         nsid: 1,
         uuid: [number; 16],

@@ -24,7 +24,7 @@ impl CloneLog {
             .collect();
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
         for (nqn, clones) in now.difference(&logged) {
-            tracing::warn!("volume {nqn}: {clones}");
+            tracing::warn!(volume = %nqn, "{clones}");
         }
         *logged = now;
     }

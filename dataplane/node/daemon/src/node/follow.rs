@@ -1,12 +1,13 @@
 //! Tasks between the control plane's session and the agent: the agent gets each desired state, and readiness
 //! shows the outcome.
 
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use basalt_agent::{Agent, DesiredNode, DesiredVolume, NodeReport, Reason, Refused};
-use basalt_desired::DataKey;
+use basalt_desired::{Content, DataKey};
 use basalt_reactor::Handle;
 use basalt_telemetry::Readiness;
 use tokio::sync::{oneshot, watch};
@@ -68,6 +69,33 @@ pub(super) async fn keys(agent: Agent, mut keys: watch::Receiver<Vec<DataKey>>) 
     while keys.changed().await.is_ok() {
         agent.unlock(&keys.borrow_and_update());
     }
+}
+
+/// Tells the log the claims of each desired state.
+pub(super) async fn claims(mut states: watch::Receiver<Option<DesiredNode>>) {
+    loop {
+        if let Some(state) = &*states.borrow_and_update() {
+            basalt_telemetry::name_claims(claims_of(&state.volumes));
+        }
+        if states.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Returns claims by the ids and names of volumes. A snapshot has the claim of its volume. Only a served
+/// volume is known by its name, because that of a released one may belong to another by now.
+fn claims_of(volumes: &[DesiredVolume]) -> Vec<(String, &str)> {
+    let own: BTreeMap<_, _> = volumes.iter().filter_map(|it| Some((it.id, it.claim.as_deref()?))).collect();
+    let mut claims = Vec::new();
+    for volume in volumes {
+        let owner = if let Content::SnapshotOf(source) = volume.content { source } else { volume.id };
+        if let Some(&claim) = own.get(&owner) {
+            claims.push((volume.id.to_string(), claim));
+            claims.extend(volume.serve.then(|| (volume.name.clone(), claim)));
+        }
+    }
+    claims
 }
 
 /// Publishes the counters of pools and mirrors every few seconds. Runs on the reactor for as long as that

@@ -152,6 +152,7 @@ async fn serve(
     let stored = file.load_for(&config.node)?;
     let (desired, desired_changes) = watch::channel(stored);
     let desired_states = desired.subscribe();
+    tokio::spawn(follow::claims(desired.subscribe()));
     let (keys, key_changes) = watch::channel(Vec::new());
     let (reports, report_changes) = (meters.reports.clone(), meters.reports.subscribe());
     let target = reactors::target();

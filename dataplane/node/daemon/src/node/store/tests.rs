@@ -100,6 +100,7 @@ fn full() -> DesiredNode {
         nqn: "nqn.2026-01.storage.basalt:volume:7".into(),
         expendable: false,
         in_backup: false,
+        claim: None,
         provenance: None,
         nsid: 1,
         uuid: [7; 16],
