@@ -48,7 +48,7 @@ class Canned(Kube):
         return name
 
     def basalt(self, *words):
-        return self.answers[words[0]]
+        return self.answers.get(" ".join(words)) or self.answers[words[0]]
 
     def _run(self, name, context_flag, words, stdin, seconds):
         self.commands.append(" ".join(words))
@@ -136,8 +136,8 @@ def test_the_files_of_an_empty_dir_are_deleted_only_on_request() -> None:
 
 def test_a_node_with_trash_is_not_removed_unasked() -> None:
     item = {"metadata": {"name": "n"}, "spec": {}, "status": {"clusterId": CLUSTER}}
-    entry = {"kind": "volume", "name": "v", "node": "n", "pool": "p", "purging": False}
-    objects, answers = {"node": machine(), STORAGE_NODES: item}, {"trash": {"trash": [entry]}}
+    objects = {"node": machine(), STORAGE_NODES: item}
+    answers = {"trash list --lost-with=n": {"trash": [{"kind": "volume", "name": "v"}]}}
     kube = Canned(objects, answers, disks_are_lost=True, destroys_trash=False)
     with pytest.raises(KubeError, match="n holds the trash of volume v, which"):
         kube_remove.remove_node(kube, {"metadata": {}, "spec": {}, "status": {}}, "n")
@@ -287,11 +287,10 @@ def test_a_disk_s_removal_wipes_only_the_pool_that_it_has_emptied_and_no_trash_u
     pool = {"name": "p", "disks": ["/a", "/moved", "/leaving"]}
     item = {"metadata": {"name": "n", "generation": 1, "annotations": {}}, "spec": {"pools": [pool]}}
     known = {"name": "p", "id": POOL, "provisionedBytes": 0, "health": "Online", "disks": []}
-    entry = {"kind": "volume", "node": "n", "pool": "p", "purging": False}
     answers = {
         "nodes": {"nodes": [{"pools": [known]}]},
         "drain": {"blocked": [], "singleCopies": [], "leftToMove": []},
-        "trash": {"trash": [entry | {"name": "here"}, entry | {"name": "there", "pool": "q"}]},
+        "trash list --lost-with=n/p": {"trash": [{"kind": "volume", "name": "here"}]},
     }
     kube, wiped = Canned({STORAGE_NODES: item}, answers, pools=[], destroys_trash=False), []
 

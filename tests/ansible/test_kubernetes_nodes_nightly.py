@@ -379,11 +379,14 @@ def test_a_live_disk_is_replaced_by_the_one_in_its_place(nodes):
     assert "To replace it, run the playbook remove_disk" in refusal(nodes, "install", inventory)
     nodes.stop_workload()
     nodes.kubectl("delete", "pvc/example")
-    (entry,) = eventually("the volume is in the trash", lambda: nodes.basalt("trash")["trash"])
-    variables = {"basalt_remove_node": entry["node"].replace("node", "host"), "basalt_remove_disk": FIRST}
-    assert f"holds the trash of volume {entry['name']}" in refusal(
-        nodes, "remove_disk", nodes.hosts(GROWN), **variables
-    )
+    spec = {"size": "1Mi", "replicas": 1, "topology": {"node": "node-1"}, "reclaimPolicy": "Delete"}
+    lone = {"apiVersion": "basalt.storage/v1alpha1", "kind": "Volume", "metadata": {"name": "lone"}}
+    nodes.kubectl("apply", "--filename=-", input=json.dumps(lone | {"spec": spec}))
+    nodes.kubectl("wait", "--for=condition=Ready", "--timeout=120s", "bv/lone")
+    nodes.kubectl("delete", "bv/lone")
+    variables = {"basalt_remove_node": "host-1", "basalt_remove_disk": FIRST}
+    said = one_line(refusal(nodes, "remove_disk", nodes.hosts(GROWN), **variables))
+    assert re.search("holds the trash of .*volume lone", said), said
     nodes.playbook(
         "remove_disk", inventory, variables={"basalt_remove_node": "host-3", "basalt_remove_disk": FIRST}
     )

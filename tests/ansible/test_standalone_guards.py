@@ -88,12 +88,8 @@ def test_a_pool_is_found_on_a_disk_that_is_named_by_its_serial_number(tmp_path):
 
 
 def test_the_trash_of_a_pool_goes_only_with_the_typed_name(monkeypatch):
-    trash = [
-        {"name": "kept", "node": "a", "pool": "p", "purging": False},
-        {"name": "going", "node": "a", "pool": "q", "purging": True},
-        {"name": "elsewhere", "node": "b", "pool": "q", "purging": False},
-    ]
-    monkeypatch.setattr(standalone_drain, "ask", lambda *_: {"trash": trash})
+    lost = {"--lost-with=a/p": [{"name": "kept"}], "--lost-with=a/q": []}
+    monkeypatch.setattr(standalone_drain, "ask", lambda *words: {"trash": lost[words[-1]]})
 
     def check(pool, destroys_trash):
         params = {"name": "a", "destroys_trash": destroys_trash}

@@ -310,7 +310,8 @@ async fn run_connected(settings: &Settings, command: Command, format: Format) ->
             members::run(&client, command.unwrap_or(MembersCommand::List), format).await
         }
         Command::Trash { command } => {
-            trash::run(&client, settings, command.unwrap_or(TrashCommand::List), format).await
+            trash::run(&client, settings, command.unwrap_or(TrashCommand::List { lost_with: None }), format)
+                .await
         }
         Command::Keys { command } => keys::run(&client, settings, command.unwrap_or_default(), format).await,
         Command::Top(arguments) => live::top(&client, settings, arguments, format).await,

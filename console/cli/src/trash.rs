@@ -1,8 +1,9 @@
 //! `trash`: lists and purges deleted volumes and snapshots, and sets their retention.
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use basalt_client::Client;
-use basalt_model::{Mutation, RunningTime, TrashItem, VolumeId, former_name};
+use basalt_model::{Mutation, NodeName, PoolName, RunningTime, TrashItem, VolumeId, former_name};
+use basalt_plan::{ObservedTrash, Removal};
 use basalt_problems::printable;
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -17,7 +18,11 @@ use crate::wording::GENERATED;
 pub(crate) enum TrashCommand {
     /// List deleted data that can be restored, and for how long
     #[command(alias = "ls")]
-    List,
+    List {
+        /// Only the entries that the removal of this node or pool would lose
+        #[arg(long, value_name = "NODE[/POOL]")]
+        lost_with: Option<String>,
+    },
     /// Erase deleted data now; this cannot be undone
     Purge {
         /// Id or former name of the volume or snapshot, or the volume's last claim as NAMESPACE/CLAIM
@@ -44,15 +49,48 @@ pub(crate) async fn run(
     format: Format,
 ) -> anyhow::Result<()> {
     match command {
-        TrashCommand::List => list(client, settings, format).await,
+        TrashCommand::List { lost_with } => list(client, settings, lost_with.as_deref(), format).await,
         TrashCommand::Purge { what, wait, .. } => purge(client, what, wait, format).await,
         TrashCommand::Retention { duration } => retention(client, duration, format).await,
     }
 }
 
-async fn list(client: &Client, settings: &Settings, format: Format) -> anyhow::Result<()> {
+/// Returns the entries that the removal of a node's pools would lose; without `pools`, that of the node.
+pub(crate) async fn lost_with(
+    client: &Client,
+    name: &NodeName,
+    pools: Option<&[PoolName]>,
+) -> anyhow::Result<Vec<TrashItem>> {
+    let (items, nodes) = (client.trash().all().await?.items, client.nodes().all().await?.items);
+    let node = nodes.iter().find(|node| node.name == *name).cloned();
+    let node = node.with_context(|| format!("there is no node {name}; `kubectl basalt nodes` lists them"))?;
+    let is_taken = |pool: &&PoolName| pools.is_none_or(|pools| pools.contains(*pool));
+    let removal = Removal::of_pools(&node, node.spec.pools.keys().filter(is_taken).collect());
+    let mut trash = ObservedTrash { items, nodes, ..ObservedTrash::default() };
+    for id in removal.volumes_at_risk(&trash) {
+        trash.volumes.extend(client.trashed_volume(id).await?.map(|volume| (id, volume)));
+    }
+    Ok(removal.blocking_trash(&trash).into_iter().flatten().cloned().collect())
+}
+
+async fn list(
+    client: &Client,
+    settings: &Settings,
+    place: Option<&str>,
+    format: Format,
+) -> anyhow::Result<()> {
     let retention = client.trash_retention().await?;
-    let trash = client.trash().all().await?.items;
+    let trash = match place.map(|place| place.split_once('/').ok_or(place)) {
+        None => client.trash().all().await?.items,
+        Some(Ok((node, pool))) => {
+            let (node, pools): (NodeName, [PoolName; 1]) = (node.parse()?, [pool.parse()?]);
+            lost_with(client, &node, Some(pools.as_slice())).await?
+        }
+        Some(Err(node)) => {
+            let node: NodeName = node.parse()?;
+            lost_with(client, &node, None).await?
+        }
+    };
     if format == Format::Json {
         let items = trash.iter().map(document).collect::<Vec<_>>();
         return print_json(&json!({ "trash": items, "retentionSeconds": retention.0 / 1_000 }));
@@ -75,7 +113,8 @@ async fn list(client: &Client, settings: &Settings, format: Format) -> anyhow::R
             claim(&claims, item).unwrap_or_default(),
         ]);
     }
-    print_table(&shown, &format!("the trash is empty; {}", kept_for(retention)));
+    let none = if place.is_some() { "that removal would lose no trash" } else { "the trash is empty" };
+    print_table(&shown, &format!("{none}; {}", kept_for(retention)));
     if !trash.is_empty() {
         print_line(
             "\na Volume object with spec.volumeId (a Snapshot object with spec.snapshotId) brings data back; its pool may need the space earlier",

@@ -31,30 +31,40 @@ pub struct ObservedTrash {
     pub volumes: BTreeMap<VolumeId, Volume>,
 }
 
-/// Pools that a `StorageNode` takes from its node: those that the spec leaves out, or all on a deletion.
+/// Pools that are taken from a node. The operator, the command line and Ansible all judge the trash by it.
 #[derive(Debug)]
 pub struct Removal<'a> {
-    object: &'a StorageNode,
     node: &'a Node,
     pools: Vec<&'a PoolName>,
+    discards_trash: bool,
 }
 
 impl<'a> Removal<'a> {
-    /// Returns the removal that `object` asks for; `None` if all pools stay.
+    /// Returns the removal that `object` asks for: of the pools that its spec leaves out, or of all on a
+    /// deletion. `None` if all pools stay.
     #[must_use]
-    pub fn of(object: &'a StorageNode, node: &'a Node) -> Option<Self> {
-        let is_deleted = object.metadata.deletion_timestamp.is_some();
+    pub fn of(object: &StorageNode, node: &'a Node) -> Option<Self> {
+        let metadata = &object.metadata;
+        let is_deleted = metadata.deletion_timestamp.is_some();
         let is_named = |name: &PoolName| object.spec.pools.iter().any(|pool| pool.name == name.as_str());
         let pools: Vec<_> = node.spec.pools.keys().filter(|name| is_deleted || !is_named(name)).collect();
-        (!pools.is_empty()).then_some(Self { object, node, pools })
+        let value = metadata.annotations.as_ref().and_then(|all| all.get(DISCARD_TRASH_ANNOTATION));
+        let discards_trash = value
+            .zip(metadata.generation)
+            .is_some_and(|(value, generation)| *value == generation.to_string());
+        (!pools.is_empty()).then_some(Self { node, pools, discards_trash })
+    }
+
+    /// Returns the removal of these pools, which may lose no trash.
+    #[must_use]
+    pub fn of_pools(node: &'a Node, pools: Vec<&'a PoolName>) -> Self {
+        Self { node, pools, discards_trash: false }
     }
 
     /// Returns true if the annotation gives up the trash for this removal.
     #[must_use]
     pub fn discards_trash(&self) -> bool {
-        let metadata = &self.object.metadata;
-        let value = metadata.annotations.as_ref().and_then(|all| all.get(DISCARD_TRASH_ANNOTATION));
-        value.zip(metadata.generation).is_some_and(|(value, generation)| *value == generation.to_string())
+        self.discards_trash
     }
 
     /// Returns the deleted volumes whose replicas decide whether they survive.
@@ -80,7 +90,8 @@ impl<'a> Removal<'a> {
     }
 
     /// Returns the entries that hold the removal back; `None` if it loses none, or may discard them.
-    pub(crate) fn blocking_trash<'t>(&self, trash: &'t ObservedTrash) -> Option<Vec<&'t TrashItem>> {
+    #[must_use]
+    pub fn blocking_trash<'t>(&self, trash: &'t ObservedTrash) -> Option<Vec<&'t TrashItem>> {
         if self.discards_trash() {
             return None;
         }

@@ -159,20 +159,20 @@ pub(super) fn document(spec: &NodeSpec) -> Value {
 }
 
 impl Work {
-    /// Refuses to remove a pool from which deleted data can be restored. A drain does not move that.
+    /// Refuses to remove a pool that has the last replica of deleted data. A drain does not move that.
     pub(super) async fn check_trash(&self, client: &Client) -> anyhow::Result<()> {
         if self.removed.is_empty() {
             return Ok(());
         }
-        let mut trash = client.trash().all().await?.items;
-        trash.retain(|it| {
-            !it.purging && it.placement.node == self.name && self.removed.contains(&it.placement.pool)
-        });
+        let trash = crate::trash::lost_with(client, &self.name, Some(self.removed.as_slice())).await?;
         let Some(first) = trash.first() else { return Ok(()) };
+        let subject = match &self.removed[..] {
+            [pool] => format!("{}/{pool}", self.name),
+            _ => self.name.to_string(),
+        };
         bail!(
-            "pool {} holds the trash of {}, which would be lost: restore or purge what `kubectl basalt trash` \
-             lists for this node, or give --discard-trash",
-            first.placement.pool,
+            "{subject} holds the trash of {}, which would be lost: restore or purge what `kubectl basalt trash \
+             list --lost-with {subject}` lists, or give --discard-trash",
             first.name
         )
     }

@@ -66,12 +66,11 @@ def wipe(disk: str, pool: str, timeout_s: int) -> None:
 
 
 def check_trash(pool: Json, params: Json) -> None:
-    """Refuses a pool from which deleted data can be restored, because a drain does not move that."""
+    """Refuses a pool that has the last replica of deleted data. A drain does not move that."""
     if params["destroys_trash"] or (pool["health"] == "Faulted" and params["disks_are_lost"]):
         return
-    place = (params["name"], pool["name"])
-    trash = ask("trash", "list")["trash"]
-    if names := [one["name"] for one in trash if (one["node"], one["pool"]) == place and not one["purging"]]:
+    lost = ask("trash", "list", f"--lost-with={params['name']}/{pool['name']}")
+    if names := [one["name"] for one in lost["trash"]]:
         raise BasaltError(
             f"pool {pool['name']} holds the trash of {', '.join(names[:10])}, which would be lost: restore"
             " that, erase it with `kubectl-basalt trash purge`, or add -e basalt_confirm_wipe=CLUSTER_NAME"

@@ -162,11 +162,11 @@ def drain(kube: Kube, node: str, pool: str | None) -> None:
 
 
 def check_trash(kube: Kube, node: str, pool: str | None) -> None:
-    """Refuses a node or pool from which deleted data can be restored, because a drain does not move that."""
+    """Refuses a node or pool that has the last replica of deleted data. A drain does not move that."""
     if kube.params["destroys_trash"]:
         return
-    entries = [it for it in kube.basalt("trash")["trash"] if it["node"] == node and not it["purging"]]
-    if names := [f"{it['kind']} {it['name']}" for it in entries if pool in (None, it["pool"])]:
+    lost = kube.basalt("trash", "list", f"--lost-with={node}/{pool}" if pool else f"--lost-with={node}")
+    if names := [f"{it['kind']} {it['name']}" for it in lost["trash"]]:
         subject = f"pool {pool} of {node}" if pool else node
         raise KubeError(
             f"{subject} holds the trash of {listed(names, 20)}, which would be lost: restore that, erase it "
