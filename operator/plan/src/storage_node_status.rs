@@ -414,7 +414,10 @@ fn disks(node: &Node) -> Vec<DiskStatus> {
 /// Condition of the node's drains.
 fn drained(node: &Node, state: &ObservedNode) -> (Status, ConditionReason) {
     let (moving, staying) = node.undrained(&state.volumes, &state.snapshots);
-    let blocked = node.drain_obstacles(&state.volumes, &state.snapshots);
+    // A single copy is out of service for a moment while it gets the mirror that moves it.
+    let is_settled = |volume: &&basalt_model::Volume| !crate::replicas::is_getting_mirror(volume, Some(node));
+    let settled: Vec<_> = state.volumes.iter().filter(is_settled).cloned().collect();
+    let blocked = node.drain_obstacles(&settled, &state.snapshots);
     if let Some(first) = blocked.iter().min() {
         let message =
             format!("left to move: {}; {} cannot move now, such as {first}", listed(moving), blocked.len());

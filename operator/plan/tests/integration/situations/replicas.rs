@@ -153,6 +153,20 @@ fn a_drain_moves_the_target_at_once_and_the_replica_when_there_is_room() {
 }
 
 #[test]
+fn a_single_copy_that_gets_its_mirror_does_not_block_a_drain() {
+    let mut world = single(40);
+    world.change_volume("v", |spec| spec.replicas = Some(2));
+    world.come_to_rest();
+    world.decide();
+    world.command(Body::SetDrain { node: "n".parse().unwrap(), drain: Drain::Node, active: true });
+    let (reason, message) = ("PoolNotReady".to_owned(), "the volume is being opened".to_owned());
+    world.control.health = basalt_model::VolumeHealth::Unavailable { reason, message };
+    world.control.report(&"n".parse().unwrap());
+    world.reconcile_node("n", Crash::Never);
+    assert_eq!(condition(&node(&world).conditions, "Drained").1, "Draining");
+}
+
+#[test]
 fn a_node_with_a_single_copy_is_not_called_drained() {
     let mut world = online();
     world.control.rebuilt_percent = 40;
