@@ -21,6 +21,7 @@ pub mod process;
 pub mod programs;
 pub mod prometheus;
 pub mod promtool;
+pub mod warnings;
 
 use std::path::{Path, PathBuf};
 

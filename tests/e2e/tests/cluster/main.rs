@@ -44,6 +44,7 @@ const TESTS: &[Test] = &[
     ("up_announces_what_scripts_need", up_announces_what_scripts_need),
     ("healthy_operations_give_no_warning", |cluster| quiet::without_warnings(cluster, quiet::everyday)),
     ("nightly_backups_in_a_folder", |cluster| quiet::without_warnings(cluster, backups::in_a_folder)),
+    ("nightly_start_and_stop_give_no_warning", quiet::start_and_stop),
     (
         "wrong_input_is_refused_with_the_field_and_the_remedy",
         wrong_input_is_refused_with_the_field_and_the_remedy,

@@ -3,11 +3,10 @@
 //! Whole scenarios run first, so that no fault of another one still has effects. Later scenarios check their
 //! healthy parts.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 
 use basalt_e2e::cluster::Cluster;
-use basalt_e2e::process::succeeded;
+use basalt_e2e::warnings::Warnings;
 use serde_json::{Value, json};
 
 use crate::disks::{NODE, patch};
@@ -15,10 +14,19 @@ use crate::{ONLINE_DEADLINE, is_online, online, phase};
 
 /// Runs a scenario, and fails if it has caused a warning.
 pub(super) fn without_warnings(cluster: &Cluster, scenario: impl FnOnce(&Cluster)) {
-    let before = warnings(cluster);
+    let before = Warnings::of(cluster).unwrap();
     scenario(cluster);
-    let new = Vec::from_iter(warnings(cluster).difference(&before).cloned());
-    assert!(new.is_empty(), "a healthy run gave warnings:\n{}", new.join("\n"));
+    Warnings::of(cluster).unwrap().check_since(&before).unwrap();
+}
+
+/// Checks the cluster's first start, and then stops and starts it. Events count only for the first start: in
+/// the second, the operator may rightly find nodes that have not connected yet.
+pub(super) fn start_and_stop(cluster: &Cluster) {
+    Warnings::of(cluster).unwrap().check_since(&Warnings::default()).unwrap();
+    cluster.down().unwrap();
+    cluster.up_again().unwrap();
+    online(cluster, "data");
+    Warnings::in_logs(cluster).unwrap().check_since(&Warnings::default()).unwrap();
 }
 
 /// Grows a pool, and takes volumes through their life.
@@ -84,34 +92,4 @@ fn online_disks(node: &Value) -> usize {
 
 fn caches(node: &Value) -> usize {
     node["status"]["pools"].as_array().unwrap().iter().filter(|pool| !pool["cache"].is_null()).count()
-}
-
-/// Returns all warnings so far. Each has a time or a count, so that a repetition is a new one.
-fn warnings(cluster: &Cluster) -> BTreeSet<String> {
-    let mut all = BTreeSet::new();
-    let is_ours = |name: &&String| ["basaltd", "control", "operator"].iter().any(|it| name.starts_with(it));
-    let mut processes = Vec::from_iter(cluster.processes().unwrap().iter().filter(is_ours).cloned());
-    // Scenarios start the CSI controller themselves.
-    processes.extend(
-        Some("csi-controller".to_owned())
-            .filter(|name| cluster.log_tail(name, usize::MAX).contains(" INFO ")),
-    );
-    for process in &processes {
-        let log = cluster.log_tail(process, usize::MAX);
-        assert!(log.contains(" INFO "), "the log of {process} has no levels");
-        let lines = log.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
-        all.extend(lines.map(|line| format!("{process}: {line}")));
-    }
-    let args = ["get", "events", "--all-namespaces", "--field-selector=type=Warning", "--output=json"];
-    let events: Value =
-        succeeded("kubectl get events", &cluster.kubectl(&args, "").unwrap()).unwrap().parse().unwrap();
-    // Volumes of tests admit any host, and that deserves its warning.
-    let events = events["items"].as_array().unwrap().iter().filter(|event| event["reason"] != "AnyHost");
-    all.extend(events.map(|it| {
-        format!(
-            "event {} ({}): {}: {}",
-            it["metadata"]["name"], it["series"]["count"], it["reason"], it["message"]
-        )
-    }));
-    all
 }

@@ -26,11 +26,12 @@ use basalt_e2e::mounts::Mount;
 const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
     ("links_show_nothing_and_get_new_keys_under_load", links::hidden_and_rotated),
     ("a_volume_gains_replicas_and_outlives_its_nodes", storms::short),
+    // Before the other nightly ones, as it allows no warning that their faults might still cause.
+    ("nightly_a_drain_empties_a_node", storms::drained),
     ("nightly_linux_6_12_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_12)),
     ("nightly_linux_6_1_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_1)),
     ("nightly_limits_hold_under_fio", limits::hold_under_fio),
     ("nightly_twenty_minutes_of_faults", storms::long),
-    ("nightly_a_drain_empties_a_node", storms::drained),
     ("a_rebalance_outlives_the_control_plane", balance::rebalanced),
     ("nightly_a_dead_disk_is_replaced_by_naming_the_new_one", balance::replaced_disk),
     ("nightly_a_replica_behind_a_lost_cache_is_rebuilt", cache::lost),

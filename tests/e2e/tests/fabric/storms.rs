@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use basalt_e2e::fabric::{DEADLINE, Fabric, Fault, LinkFault, MEMBERS, Node, Writers};
+use basalt_e2e::warnings::Warnings;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -60,9 +61,9 @@ pub(crate) fn long(fabric: &Fabric) -> Result<()> {
     Ok(())
 }
 
-/// Drains the target's node under load: that of a single copy, then that of two replicas.
+/// Drains the target's node under load: that of a single copy, then that of two replicas. Nothing warns.
 pub(crate) fn drained(fabric: &Fabric) -> Result<()> {
-    let name = "drained";
+    let (name, before) = ("drained", Warnings::of(&fabric.cluster)?);
     let mut writers = Writers::start(&fabric.volume(name, Writers::SIZE, 1)?)?;
     for replicas in [2, 3] {
         let node = &fabric.target(name)?.to_string();
@@ -75,6 +76,7 @@ pub(crate) fn drained(fabric: &Fabric) -> Result<()> {
         fabric.cluster.basalt(&["drain", node, "--cancel"])?;
         fabric.volume(name, Writers::SIZE, replicas)?;
     }
+    Warnings::of(&fabric.cluster)?.check_since(&before)?;
     copies::compare(fabric, name, &writers.stop()?)?;
     fabric.delete("volumes", name)
 }
