@@ -13,8 +13,8 @@ use crate::workspace;
 
 /// skopeo's words for `MANIFEST_UNKNOWN` and `NAME_UNKNOWN` (OCI distribution specification, "Error Codes").
 const ABSENT: [&str; 2] = ["manifest unknown", "name unknown"];
-/// skopeo's words for a refused token and for `DENIED`.
-const DENIED: [&str; 2] = ["403 (Forbidden)", ": denied"];
+/// skopeo's words for a refused token, in its older and newer releases, and for `DENIED`.
+const DENIED: [&str; 3] = ["403 (Forbidden)", "403 Forbidden", ": denied"];
 
 pub(super) struct Registry {
     /// Path below which Helm puts a chart by its name.
@@ -74,8 +74,8 @@ impl Registry {
 /// GitHub's registry may deny access to a package that was never pushed, as it does to a private one. A login
 /// that cannot read a chart there cannot replace it either. A denial by another registry proves nothing.
 fn is_absent(chart: &str, error: &str) -> bool {
-    let has_any = |texts: [&str; 2]| texts.iter().any(|words| error.contains(words));
-    has_any(ABSENT) || (chart.starts_with("ghcr.io/") && has_any(DENIED))
+    let has_any = |texts: &[&str]| texts.iter().any(|words| error.contains(words));
+    has_any(&ABSENT) || (chart.starts_with("ghcr.io/") && has_any(&DENIED))
 }
 
 #[cfg(test)]
@@ -87,6 +87,7 @@ mod tests {
         for (error, at_github, elsewhere) in [
             ("reading manifest 1 in charts/basalt: manifest unknown", true, true),
             ("Requesting bearer token: invalid status code from registry 403 (Forbidden)", true, false),
+            ("Requesting bearer token: received unexpected HTTP status: 403 Forbidden", true, false),
             ("reading manifest 1 in charts/basalt: denied", true, false),
             ("unable to retrieve auth token: invalid username/password: unauthorized", false, false),
             ("received unexpected HTTP status: 503 Service Unavailable", false, false),
