@@ -66,6 +66,11 @@ impl State {
         })
     }
 
+    /// Claim that nodes name in their logs. The desired states of 0.3.0 have none.
+    pub(crate) fn claim_for_nodes(&self, volume: &Volume) -> Option<String> {
+        volume.last_claim().filter(|_| self.level >= FeatureLevel::RELEASE_0_4).map(Into::into)
+    }
+
     /// Volumes for which a node is to have a socket.
     pub(crate) fn sockets_on(&self, node: &NodeName) -> impl Iterator<Item = VolumeId> {
         self.index.sockets_by_node.get(node).into_iter().flatten().copied()
@@ -214,7 +219,7 @@ fn of_volume(state: &State, volume: &Volume) -> DesiredVolume {
         generation: Generation(volume.generation),
         epoch: volume.epoch,
         name: volume.name.to_string(),
-        claim: volume.last_claim().filter(|_| state.level >= FeatureLevel::RELEASE_0_4).map(Into::into),
+        claim: state.claim_for_nodes(volume),
         pool: volume.placement.pool.to_string(),
         size: volume.size.0,
         thin: volume.spec.thin,

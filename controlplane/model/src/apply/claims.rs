@@ -32,8 +32,9 @@ impl State {
         // A leader of 0.3.0 proposes a record of any length.
         RecordedClaim::check_length(record.as_str())?;
         let record = (!record.as_str().is_empty()).then(|| record.clone());
+        let before = self.volumes.get(&id).and_then(|volume| self.claim_for_nodes(volume));
         self.touch_volume(context, id, |volume| volume.claim_record = record);
-        if self.level >= FeatureLevel::RELEASE_0_4 {
+        if self.volumes.get(&id).and_then(|volume| self.claim_for_nodes(volume)) != before {
             self.mark_desired_changed(context, id);
         }
         Ok(Receipt::Volume { id })
