@@ -171,8 +171,8 @@ impl Work {
             _ => self.name.to_string(),
         };
         bail!(
-            "{subject} holds the trash of {}, which would be lost: restore or purge what `kubectl basalt trash \
-             list --lost-with {subject}` lists, or give --discard-trash",
+            "{subject} holds the trash of {}, which would be lost: restore or purge what `kubectl basalt \
+             trash list --lost-with {subject}` lists, or give --discard-trash",
             first.name
         )
     }
