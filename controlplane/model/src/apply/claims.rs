@@ -1,7 +1,7 @@
 //! Record of a volume's objects: its command, and the one field that the control plane acts on.
 
 use super::Context;
-use crate::command::{FeatureLevel, Receipt};
+use crate::command::Receipt;
 use crate::ids::{ObjectUid, RunningTime, VolumeId, VolumeName};
 use crate::old_levels::OldRule;
 use crate::recorded_claim::RecordedClaim;

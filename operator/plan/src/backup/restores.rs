@@ -334,7 +334,7 @@ impl<'a> Fetch<'a> {
     fn awaited_backup(&self) -> Option<&'a str> {
         let held = self.status.backup_id.as_ref().filter(|_| self.status.phase == RestorePhase::Promoting)?;
         let held: BackupId = held.parse().ok()?;
-        let order = self.recorded_order().map(|(_, order)| order);
+        let order = self.recorded_order();
         let newer = self.pass.complete_backups(&self.spec.target).find(|it| {
             let taken = it.status.as_ref().and_then(|status| status.taken_at.as_ref());
             let by_time = taken.is_some_and(|at| at.0.as_millisecond() > self.status.taken_at_millis);
