@@ -3,6 +3,8 @@
 mod fields;
 mod reads;
 
+use std::pin::Pin;
+
 use basalt_model::{Mutation, RunningTime};
 use basalt_proto::api::{
     self, control_plane_client::ControlPlaneClient, control_plane_server::ControlPlane, purge_trash_request,
@@ -44,8 +46,68 @@ macro_rules! change_or_forward {
     };
 }
 
+/// Defines a method of the service. `async_trait` does not look into macros, so this writes the signature
+/// that it gives to an `async fn`.
+macro_rules! method {
+    ($method:ident, $asked:ident, $answer:ident, |$service:ident, $request:ident| $body:expr) => {
+        fn $method<'service, 'future>(
+            &'service self,
+            $request: Request<api::$asked>,
+        ) -> Pin<Box<dyn Future<Output = Result<Response<api::$answer>, Status>> + Send + 'future>>
+        where
+            'service: 'future,
+            Self: 'future,
+        {
+            let $service = self;
+            Box::pin(async move { $body })
+        }
+    };
+}
+
+/// Defines a method that a function of another module answers.
+macro_rules! delegate {
+    ($method:ident, $asked:ident, $answer:ident, $function:path) => {
+        method!($method, $asked, $answer, |service, request| $function(&service.edge, request).await);
+    };
+}
+
+/// Defines a method that makes a mutation of the message and its owner's UID, and answers with the revision.
+macro_rules! change {
+    ($method:ident, $asked:ident, $answer:ident, |$message:ident, $uid:pat_param| $mutation:expr) => {
+        method!($method, $asked, $answer, |service, request| {
+            let (caller, $message) = edge::open(request)?;
+            let (id, $uid) = edge::context($message.context.as_ref())?;
+            let mutation = $mutation;
+            let done = change_or_forward!(service, caller, id, mutation, About::Nothing, $message, $method);
+            Ok(Response::new(api::$answer { revision: done.revision.0 }))
+        });
+    };
+}
+
 #[tonic::async_trait]
 impl ControlPlane for ControlPlaneService {
+    delegate!(get_node, GetNodeRequest, GetNodeResponse, reads::get_node);
+    delegate!(list_nodes, ListNodesRequest, ListNodesResponse, reads::list_nodes);
+    delegate!(get_volume, GetVolumeRequest, GetVolumeResponse, reads::get_volume);
+    delegate!(list_volumes, ListVolumesRequest, ListVolumesResponse, reads::list_volumes);
+    delegate!(list_cordons, ListCordonsRequest, ListCordonsResponse, reads::list_cordons);
+    delegate!(plan_rebalance, PlanRebalanceRequest, PlanRebalanceResponse, crate::balance::plan);
+    delegate!(get_balance, GetBalanceRequest, GetBalanceResponse, crate::balance::get);
+    delegate!(list_keys, ListKeysRequest, ListKeysResponse, crate::keys::list);
+    delegate!(supply_keys, SupplyKeysRequest, SupplyKeysResponse, crate::keys::supply);
+    delegate!(list_changes, ListChangesRequest, ListChangesResponse, crate::calls::list_changes);
+    delegate!(call_node, CallNodeRequest, CallNodeResponse, crate::calls::call_node);
+    delegate!(get_snapshot, GetSnapshotRequest, GetSnapshotResponse, reads::get_snapshot);
+    delegate!(list_snapshots, ListSnapshotsRequest, ListSnapshotsResponse, reads::list_snapshots);
+    delegate!(list_space, ListSpaceRequest, ListSpaceResponse, reads::list_space);
+    delegate!(list_trash, ListTrashRequest, ListTrashResponse, reads::list_trash);
+    delegate!(
+        get_cluster_status,
+        GetClusterStatusRequest,
+        GetClusterStatusResponse,
+        reads::get_cluster_status
+    );
+
     async fn put_node(
         &self,
         request: Request<api::PutNodeRequest>,
@@ -61,75 +123,26 @@ impl ControlPlane for ControlPlaneService {
         Ok(Response::new(api::PutNodeResponse { node: Some(node), revision: done.revision.0 }))
     }
 
-    async fn get_node(
-        &self,
-        request: Request<api::GetNodeRequest>,
-    ) -> Result<Response<api::GetNodeResponse>, Status> {
-        reads::get_node(&self.edge, request).await
-    }
+    change!(delete_node, DeleteNodeRequest, DeleteNodeResponse, |message, uid| {
+        Mutation::DeleteNode { name: node_name(&message.name)?, uid }
+    });
 
-    async fn list_nodes(
-        &self,
-        request: Request<api::ListNodesRequest>,
-    ) -> Result<Response<api::ListNodesResponse>, Status> {
-        reads::list_nodes(&self.edge, request).await
-    }
+    change!(unbind_node, UnbindNodeRequest, UnbindNodeResponse, |message, _| {
+        Mutation::UnbindNode { name: node_name(&message.name)? }
+    });
 
-    async fn delete_node(
-        &self,
-        request: Request<api::DeleteNodeRequest>,
-    ) -> Result<Response<api::DeleteNodeResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, uid) = edge::context(message.context.as_ref())?;
-        let mutation = Mutation::DeleteNode { name: node_name(&message.name)?, uid };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, delete_node);
-        Ok(Response::new(api::DeleteNodeResponse { revision: done.revision.0 }))
-    }
+    change!(rename_node, RenameNodeRequest, RenameNodeResponse, |message, _| {
+        Mutation::RenameNode { from: node_name(&message.from)?, to: node_name(&message.to)? }
+    });
 
-    async fn unbind_node(
-        &self,
-        request: Request<api::UnbindNodeRequest>,
-    ) -> Result<Response<api::UnbindNodeResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
-        let mutation = Mutation::UnbindNode { name: node_name(&message.name)? };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, unbind_node);
-        Ok(Response::new(api::UnbindNodeResponse { revision: done.revision.0 }))
-    }
+    change!(abandon_node, AbandonNodeRequest, AbandonNodeResponse, |message, _| {
+        Mutation::AbandonNode { name: node_name(&message.name)? }
+    });
 
-    async fn rename_node(
-        &self,
-        request: Request<api::RenameNodeRequest>,
-    ) -> Result<Response<api::RenameNodeResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
-        let mutation = Mutation::RenameNode { from: node_name(&message.from)?, to: node_name(&message.to)? };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, rename_node);
-        Ok(Response::new(api::RenameNodeResponse { revision: done.revision.0 }))
-    }
-
-    async fn abandon_node(
-        &self,
-        request: Request<api::AbandonNodeRequest>,
-    ) -> Result<Response<api::AbandonNodeResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
-        let mutation = Mutation::AbandonNode { name: node_name(&message.name)? };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, abandon_node);
-        Ok(Response::new(api::AbandonNodeResponse { revision: done.revision.0 }))
-    }
-
-    async fn abandon_pool(
-        &self,
-        request: Request<api::AbandonPoolRequest>,
-    ) -> Result<Response<api::AbandonPoolResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
+    change!(abandon_pool, AbandonPoolRequest, AbandonPoolResponse, |message, _| {
         let pool = wire::name("pool", &message.pool).map_err(|error| errors::invalid(&error))?;
-        let mutation = Mutation::AbandonPool { node: node_name(&message.node)?, pool };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, abandon_pool);
-        Ok(Response::new(api::AbandonPoolResponse { revision: done.revision.0 }))
-    }
+        Mutation::AbandonPool { node: node_name(&message.node)?, pool }
+    });
 
     async fn create_volume(
         &self,
@@ -163,226 +176,75 @@ impl ControlPlane for ControlPlaneService {
         Ok(Response::new(api::UpdateVolumeResponse { volume: Some(volume), revision: done.revision.0 }))
     }
 
-    async fn set_attachments(
-        &self,
-        request: Request<api::SetAttachmentsRequest>,
-    ) -> Result<Response<api::SetAttachmentsResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, uid) = edge::context(message.context.as_ref())?;
+    change!(set_attachments, SetAttachmentsRequest, SetAttachmentsResponse, |message, uid| {
         let change = wire::attachment::decode_change(&message).map_err(|error| errors::invalid(&error))?;
-        let mutation = Mutation::SetAttachments { name: volume_name(&message.name)?, uid, change };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, set_attachments);
-        Ok(Response::new(api::SetAttachmentsResponse { revision: done.revision.0 }))
-    }
+        Mutation::SetAttachments { name: volume_name(&message.name)?, uid, change }
+    });
 
-    async fn revert_volume(
-        &self,
-        request: Request<api::RevertVolumeRequest>,
-    ) -> Result<Response<api::RevertVolumeResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, uid) = edge::context(message.context.as_ref())?;
+    change!(revert_volume, RevertVolumeRequest, RevertVolumeResponse, |message, uid| {
         let request =
             wire::revert::decode_request(message.revert.as_ref()).map_err(|error| errors::invalid(&error))?;
-        let mutation = Mutation::RevertVolume { name: volume_name(&message.name)?, uid, request };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, revert_volume);
-        Ok(Response::new(api::RevertVolumeResponse { revision: done.revision.0 }))
-    }
+        Mutation::RevertVolume { name: volume_name(&message.name)?, uid, request }
+    });
 
-    async fn set_claim_record(
-        &self,
-        request: Request<api::SetClaimRecordRequest>,
-    ) -> Result<Response<api::SetClaimRecordResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, uid) = edge::context(message.context.as_ref())?;
+    change!(set_claim_record, SetClaimRecordRequest, SetClaimRecordResponse, |message, uid| {
         let (name, record) = (volume_name(&message.name)?, message.record.clone());
-        let mutation = Mutation::SetClaimRecord { name, uid, record };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, set_claim_record);
-        Ok(Response::new(api::SetClaimRecordResponse { revision: done.revision.0 }))
-    }
+        Mutation::SetClaimRecord { name, uid, record }
+    });
 
-    async fn get_volume(
-        &self,
-        request: Request<api::GetVolumeRequest>,
-    ) -> Result<Response<api::GetVolumeResponse>, Status> {
-        reads::get_volume(&self.edge, request).await
-    }
-
-    async fn list_volumes(
-        &self,
-        request: Request<api::ListVolumesRequest>,
-    ) -> Result<Response<api::ListVolumesResponse>, Status> {
-        reads::list_volumes(&self.edge, request).await
-    }
-
-    async fn delete_volume(
-        &self,
-        request: Request<api::DeleteVolumeRequest>,
-    ) -> Result<Response<api::DeleteVolumeResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, uid) = edge::context(message.context.as_ref())?;
+    change!(delete_volume, DeleteVolumeRequest, DeleteVolumeResponse, |message, uid| {
         let retention = message.retention_ms.map(RunningTime);
-        let mutation = Mutation::DeleteVolume { name: volume_name(&message.name)?, uid, retention };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, delete_volume);
-        Ok(Response::new(api::DeleteVolumeResponse { revision: done.revision.0 }))
-    }
+        Mutation::DeleteVolume { name: volume_name(&message.name)?, uid, retention }
+    });
 
-    async fn release_volume(
-        &self,
-        request: Request<api::ReleaseVolumeRequest>,
-    ) -> Result<Response<api::ReleaseVolumeResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, uid) = edge::context(message.context.as_ref())?;
-        let mutation = Mutation::ReleaseVolume { name: volume_name(&message.name)?, uid };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, release_volume);
-        Ok(Response::new(api::ReleaseVolumeResponse { revision: done.revision.0 }))
-    }
+    change!(release_volume, ReleaseVolumeRequest, ReleaseVolumeResponse, |message, uid| {
+        Mutation::ReleaseVolume { name: volume_name(&message.name)?, uid }
+    });
 
-    async fn move_target(
-        &self,
-        request: Request<api::MoveTargetRequest>,
-    ) -> Result<Response<api::MoveTargetResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
+    change!(move_target, MoveTargetRequest, MoveTargetResponse, |message, _| {
         let to = wire::optional_name("to_node", &message.to_node).map_err(|error| errors::invalid(&error))?;
-        let mutation = Mutation::MoveTarget { name: volume_name(&message.name)?, to };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, move_target);
-        Ok(Response::new(api::MoveTargetResponse { revision: done.revision.0 }))
-    }
+        Mutation::MoveTarget { name: volume_name(&message.name)?, to }
+    });
 
-    async fn scrub_volume(
-        &self,
-        request: Request<api::ScrubVolumeRequest>,
-    ) -> Result<Response<api::ScrubVolumeResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
-        let mutation = Mutation::ScrubVolume { name: volume_name(&message.name)? };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, scrub_volume);
-        Ok(Response::new(api::ScrubVolumeResponse { revision: done.revision.0 }))
-    }
+    change!(scrub_volume, ScrubVolumeRequest, ScrubVolumeResponse, |message, _| {
+        Mutation::ScrubVolume { name: volume_name(&message.name)? }
+    });
 
-    async fn rotate_link_keys(
-        &self,
-        request: Request<api::RotateLinkKeysRequest>,
-    ) -> Result<Response<api::RotateLinkKeysResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
+    change!(rotate_link_keys, RotateLinkKeysRequest, RotateLinkKeysResponse, |message, _| {
         let name = wire::optional_name("name", &message.name).map_err(|error| errors::invalid(&error))?;
-        let mutation = Mutation::RotateLinkKeys { name };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, rotate_link_keys);
-        Ok(Response::new(api::RotateLinkKeysResponse { revision: done.revision.0 }))
-    }
+        Mutation::RotateLinkKeys { name }
+    });
 
-    async fn accept_loss(
-        &self,
-        request: Request<api::AcceptLossRequest>,
-    ) -> Result<Response<api::AcceptLossResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
-        let mutation =
-            Mutation::AcceptLoss { name: volume_name(&message.name)?, node: node_name(&message.node)? };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, accept_loss);
-        Ok(Response::new(api::AcceptLossResponse { revision: done.revision.0 }))
-    }
+    change!(accept_loss, AcceptLossRequest, AcceptLossResponse, |message, _| {
+        Mutation::AcceptLoss { name: volume_name(&message.name)?, node: node_name(&message.node)? }
+    });
 
-    async fn set_cordon(
-        &self,
-        request: Request<api::SetCordonRequest>,
-    ) -> Result<Response<api::SetCordonResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
+    change!(set_cordon, SetCordonRequest, SetCordonResponse, |message, _| {
         let cordon = message.cordon.as_ref().map(wire::cordon::decode_request).transpose();
         let cordon = cordon.map_err(|error| errors::invalid(&error))?;
-        let mutation = Mutation::SetCordon { node: node_name(&message.node)?, cordon };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, set_cordon);
-        Ok(Response::new(api::SetCordonResponse { revision: done.revision.0 }))
-    }
+        Mutation::SetCordon { node: node_name(&message.node)?, cordon }
+    });
 
-    async fn list_cordons(
-        &self,
-        request: Request<api::ListCordonsRequest>,
-    ) -> Result<Response<api::ListCordonsResponse>, Status> {
-        reads::list_cordons(&self.edge, request).await
-    }
-
-    async fn set_drain(
-        &self,
-        request: Request<api::SetDrainRequest>,
-    ) -> Result<Response<api::SetDrainResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
+    change!(set_drain, SetDrainRequest, SetDrainResponse, |message, _| {
         let drain = wire::replicas::decode_drain(field("drain", message.drain.as_ref())?)
             .map_err(|error| errors::invalid(&error))?;
-        let mutation = Mutation::SetDrain { node: node_name(&message.node)?, drain, active: message.active };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, set_drain);
-        Ok(Response::new(api::SetDrainResponse { revision: done.revision.0 }))
-    }
+        Mutation::SetDrain { node: node_name(&message.node)?, drain, active: message.active }
+    });
 
-    async fn set_repair_policy(
-        &self,
-        request: Request<api::SetRepairPolicyRequest>,
-    ) -> Result<Response<api::SetRepairPolicyResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
-        let mutation = Mutation::SetRepairPolicy {
-            policy: wire::replicas::decode_repair(field("policy", message.policy)?),
-        };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, set_repair_policy);
-        Ok(Response::new(api::SetRepairPolicyResponse { revision: done.revision.0 }))
-    }
+    change!(set_repair_policy, SetRepairPolicyRequest, SetRepairPolicyResponse, |message, _| {
+        Mutation::SetRepairPolicy { policy: wire::replicas::decode_repair(field("policy", message.policy)?) }
+    });
 
-    async fn plan_rebalance(
-        &self,
-        request: Request<api::PlanRebalanceRequest>,
-    ) -> Result<Response<api::PlanRebalanceResponse>, Status> {
-        crate::balance::plan(&self.edge, request).await
-    }
-
-    async fn change_balance(
-        &self,
-        request: Request<api::ChangeBalanceRequest>,
-    ) -> Result<Response<api::ChangeBalanceResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
+    change!(change_balance, ChangeBalanceRequest, ChangeBalanceResponse, |message, _| {
         let change = wire::balance::decode_request(message.change.clone());
-        let mutation = Mutation::Balance(change.map_err(|error| errors::invalid(&error))?);
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, change_balance);
-        Ok(Response::new(api::ChangeBalanceResponse { revision: done.revision.0 }))
-    }
+        Mutation::Balance(change.map_err(|error| errors::invalid(&error))?)
+    });
 
-    async fn get_balance(
-        &self,
-        request: Request<api::GetBalanceRequest>,
-    ) -> Result<Response<api::GetBalanceResponse>, Status> {
-        crate::balance::get(&self.edge, request).await
-    }
-
-    async fn list_keys(
-        &self,
-        request: Request<api::ListKeysRequest>,
-    ) -> Result<Response<api::ListKeysResponse>, Status> {
-        crate::keys::list(&self.edge, request).await
-    }
-
-    async fn change_key(
-        &self,
-        request: Request<api::ChangeKeyRequest>,
-    ) -> Result<Response<api::ChangeKeyResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
+    change!(change_key, ChangeKeyRequest, ChangeKeyResponse, |message, _| {
         let key = wire::uuid("id", &message.id).map_err(|error| errors::invalid(&error))?;
         let change = wire::keys::decode_change(message.change.clone());
-        let mutation =
-            Mutation::ChangeKey { id: key, change: change.map_err(|error| errors::invalid(&error))? };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, change_key);
-        Ok(Response::new(api::ChangeKeyResponse { revision: done.revision.0 }))
-    }
-
-    async fn supply_keys(
-        &self,
-        request: Request<api::SupplyKeysRequest>,
-    ) -> Result<Response<api::SupplyKeysResponse>, Status> {
-        crate::keys::supply(&self.edge, request).await
-    }
+        Mutation::ChangeKey { id: key, change: change.map_err(|error| errors::invalid(&error))? }
+    });
 
     async fn create_snapshot(
         &self,
@@ -415,55 +277,13 @@ impl ControlPlane for ControlPlaneService {
         Ok(Response::new(api::ImportSnapshotResponse { snapshot: Some(snapshot), revision: done.revision.0 }))
     }
 
-    async fn list_changes(
-        &self,
-        request: Request<api::ListChangesRequest>,
-    ) -> Result<Response<api::ListChangesResponse>, Status> {
-        crate::calls::list_changes(&self.edge, request).await
-    }
+    change!(delete_snapshot, DeleteSnapshotRequest, DeleteSnapshotResponse, |message, uid| {
+        Mutation::DeleteSnapshot { name: snapshot_name(&message.name)?, uid }
+    });
 
-    async fn call_node(
-        &self,
-        request: Request<api::CallNodeRequest>,
-    ) -> Result<Response<api::CallNodeResponse>, Status> {
-        crate::calls::call_node(&self.edge, request).await
-    }
-
-    async fn get_snapshot(
-        &self,
-        request: Request<api::GetSnapshotRequest>,
-    ) -> Result<Response<api::GetSnapshotResponse>, Status> {
-        reads::get_snapshot(&self.edge, request).await
-    }
-
-    async fn list_snapshots(
-        &self,
-        request: Request<api::ListSnapshotsRequest>,
-    ) -> Result<Response<api::ListSnapshotsResponse>, Status> {
-        reads::list_snapshots(&self.edge, request).await
-    }
-
-    async fn delete_snapshot(
-        &self,
-        request: Request<api::DeleteSnapshotRequest>,
-    ) -> Result<Response<api::DeleteSnapshotResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, uid) = edge::context(message.context.as_ref())?;
-        let mutation = Mutation::DeleteSnapshot { name: snapshot_name(&message.name)?, uid };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, delete_snapshot);
-        Ok(Response::new(api::DeleteSnapshotResponse { revision: done.revision.0 }))
-    }
-
-    async fn release_snapshot(
-        &self,
-        request: Request<api::ReleaseSnapshotRequest>,
-    ) -> Result<Response<api::ReleaseSnapshotResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, uid) = edge::context(message.context.as_ref())?;
-        let mutation = Mutation::ReleaseSnapshot { name: snapshot_name(&message.name)?, uid };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, release_snapshot);
-        Ok(Response::new(api::ReleaseSnapshotResponse { revision: done.revision.0 }))
-    }
+    change!(release_snapshot, ReleaseSnapshotRequest, ReleaseSnapshotResponse, |message, uid| {
+        Mutation::ReleaseSnapshot { name: snapshot_name(&message.name)?, uid }
+    });
 
     async fn mark_expendable(
         &self,
@@ -483,26 +303,7 @@ impl ControlPlane for ControlPlaneService {
         }
     }
 
-    async fn list_space(
-        &self,
-        request: Request<api::ListSpaceRequest>,
-    ) -> Result<Response<api::ListSpaceResponse>, Status> {
-        reads::list_space(&self.edge, request).await
-    }
-
-    async fn list_trash(
-        &self,
-        request: Request<api::ListTrashRequest>,
-    ) -> Result<Response<api::ListTrashResponse>, Status> {
-        reads::list_trash(&self.edge, request).await
-    }
-
-    async fn purge_trash(
-        &self,
-        request: Request<api::PurgeTrashRequest>,
-    ) -> Result<Response<api::PurgeTrashResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
+    change!(purge_trash, PurgeTrashRequest, PurgeTrashResponse, |message, _| {
         let which = match field("which", message.which.clone())? {
             purge_trash_request::Which::All(true) => None,
             purge_trash_request::Which::All(false) => {
@@ -512,29 +313,12 @@ impl ControlPlane for ControlPlaneService {
                 Some(wire::uuid("id", &id).map_err(|error| errors::invalid(&error))?)
             }
         };
-        let mutation = Mutation::PurgeTrash { id: which };
-        let done = change_or_forward!(self, caller, id, mutation, About::Nothing, message, purge_trash);
-        Ok(Response::new(api::PurgeTrashResponse { revision: done.revision.0 }))
-    }
+        Mutation::PurgeTrash { id: which }
+    });
 
-    async fn set_trash_retention(
-        &self,
-        request: Request<api::SetTrashRetentionRequest>,
-    ) -> Result<Response<api::SetTrashRetentionResponse>, Status> {
-        let (caller, message) = edge::open(request)?;
-        let (id, _) = edge::context(message.context.as_ref())?;
-        let mutation = Mutation::SetRetention { retention: RunningTime(message.retention_ms) };
-        let done =
-            change_or_forward!(self, caller, id, mutation, About::Nothing, message, set_trash_retention);
-        Ok(Response::new(api::SetTrashRetentionResponse { revision: done.revision.0 }))
-    }
-
-    async fn get_cluster_status(
-        &self,
-        request: Request<api::GetClusterStatusRequest>,
-    ) -> Result<Response<api::GetClusterStatusResponse>, Status> {
-        reads::get_cluster_status(&self.edge, request).await
-    }
+    change!(set_trash_retention, SetTrashRetentionRequest, SetTrashRetentionResponse, |message, _| {
+        Mutation::SetRetention { retention: RunningTime(message.retention_ms) }
+    });
 
     type WatchStream = ReceiverStream<Result<api::WatchResponse, Status>>;
 
