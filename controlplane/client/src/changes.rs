@@ -12,7 +12,7 @@ use basalt_wire::{self as wire, WireError, attachment::encode_change};
 
 use crate::{
     Client, ClientError,
-    client::{control, membership},
+    client::{call, control, membership},
 };
 
 /// Effect of a change.
@@ -34,15 +34,6 @@ pub enum Object {
     Volume(Box<Volume>),
     /// Snapshot.
     Snapshot(Box<Snapshot>),
-}
-
-/// Calls a method of a service with this message.
-macro_rules! call {
-    ($client:ident, $service:ident.$method:ident, $message:expr) => {
-        $client
-            .call($message, |channel, message| async move { $service(channel).$method(message).await })
-            .await?
-    };
 }
 
 /// Carries out a change that needs nothing but a name, and returns its revision.

@@ -38,6 +38,16 @@ const CHANNELS_MAX: usize = 32;
 /// Entries per page that are asked for.
 pub(crate) const PAGE_SIZE: u32 = 500;
 
+/// Calls a method of a service with this message.
+macro_rules! call {
+    ($client:ident, $service:ident.$method:ident, $message:expr) => {
+        $client
+            .call($message, |channel, message| async move { $service(channel).$method(message).await })
+            .await?
+    };
+}
+pub(crate) use call;
+
 /// Configuration of a client.
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
@@ -155,21 +165,10 @@ impl Client {
 
     /// Lists nodes, page by page.
     pub fn nodes(&self) -> Pages<Node> {
-        let client = self.clone();
-        Pages::new(move |page_token| {
-            let client = client.clone();
-            async move {
-                let request = api::ListNodesRequest { page_size: PAGE_SIZE, page_token };
-                let answer = client
-                    .call(
-                        request,
-                        |channel, request| async move { control(channel).list_nodes(request).await },
-                    )
-                    .await?;
-                let items = answer.nodes.into_iter().map(wire::node::decode).collect::<Result<_, _>>()?;
-                let revision = Revision(answer.revision);
-                Ok(Page { items, next_token: answer.next_page_token, revision })
-            }
+        Pages::new(self, |client, page_token| async move {
+            let request = api::ListNodesRequest { page_size: PAGE_SIZE, page_token };
+            let answer = call!(client, control.list_nodes, request);
+            Page::decode(answer.nodes, wire::node::decode, answer.next_page_token, answer.revision)
         })
     }
 
@@ -197,32 +196,16 @@ impl Client {
 
     /// Lists volumes, page by page, including those that are released or being deleted.
     pub fn volumes(&self) -> Pages<Volume> {
-        let client = self.clone();
-        Pages::new(move |page_token| {
-            let client = client.clone();
-            async move {
-                let request = api::ListVolumesRequest { page_size: PAGE_SIZE, page_token };
-                let answer = client
-                    .call(
-                        request,
-                        |channel, request| async move { control(channel).list_volumes(request).await },
-                    )
-                    .await?;
-                let items = answer.volumes.into_iter().map(wire::volume::decode).collect::<Result<_, _>>()?;
-                let revision = Revision(answer.revision);
-                Ok(Page { items, next_token: answer.next_page_token, revision })
-            }
+        Pages::new(self, |client, page_token| async move {
+            let request = api::ListVolumesRequest { page_size: PAGE_SIZE, page_token };
+            let answer = call!(client, control.list_volumes, request);
+            Page::decode(answer.volumes, wire::volume::decode, answer.next_page_token, answer.revision)
         })
     }
 
     /// Summary of the cluster's state.
     pub async fn cluster_status(&self) -> Result<ClusterStatus, ClientError> {
-        let request = api::GetClusterStatusRequest {};
-        let answer =
-            self.call(request, |channel, request| async move {
-                control(channel).get_cluster_status(request).await
-            })
-            .await?;
+        let answer = call!(self, control.get_cluster_status, api::GetClusterStatusRequest {});
         Ok(ClusterStatus {
             cluster: wire::optional_uuid("cluster_id", &answer.cluster_id)?,
             name: answer.cluster_name,

@@ -6,15 +6,15 @@ use basalt_model::{Cordon, NodeName};
 use basalt_proto::api;
 use basalt_wire as wire;
 
-use crate::{Client, ClientError, client::control};
+use crate::{
+    Client, ClientError,
+    client::{call, control},
+};
 
 impl Client {
     /// The cordons by node.
     pub async fn cordons(&self) -> Result<BTreeMap<NodeName, Cordon>, ClientError> {
-        let request = api::ListCordonsRequest {};
-        let answer = self
-            .call(request, |channel, request| async move { control(channel).list_cordons(request).await })
-            .await?;
+        let answer = call!(self, control.list_cordons, api::ListCordonsRequest {});
         Ok(answer.cordons.into_iter().map(wire::cordon::decode).collect::<Result<_, _>>()?)
     }
 }

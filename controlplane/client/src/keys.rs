@@ -1,10 +1,14 @@
 //! Keys of encrypted volumes. [`Mutation::ChangeKey`](basalt_model::Mutation::ChangeKey) changes them.
 
-use basalt_model::{DataKey, KeyId, KeyView, Revision};
+use basalt_model::{DataKey, KeyId, KeyView};
 use basalt_proto::api;
 use basalt_wire::keys as wire;
 
-use crate::{Client, ClientError, Pages, client::control, pages::Page};
+use crate::{
+    Client, ClientError, Pages,
+    client::{call, control},
+    pages::Page,
+};
 
 impl Client {
     /// All keys with their families, page by page.
@@ -35,15 +39,9 @@ impl Client {
     }
 
     fn list_keys(&self, with_work: bool) -> Pages<KeyView> {
-        let client = self.clone();
-        Pages::new(move |page_token| {
-            let client = client.clone();
-            async move {
-                let list = |channel, request| async move { control(channel).list_keys(request).await };
-                let answer = client.call(api::ListKeysRequest { page_token, with_work }, list).await?;
-                let items = answer.keys.into_iter().map(wire::decode).collect::<Result<_, _>>()?;
-                Ok(Page { items, next_token: answer.next_page_token, revision: Revision(answer.revision) })
-            }
+        Pages::new(self, move |client, page_token| async move {
+            let answer = call!(client, control.list_keys, api::ListKeysRequest { page_token, with_work });
+            Page::decode(answer.keys, wire::decode, answer.next_page_token, answer.revision)
         })
     }
 }

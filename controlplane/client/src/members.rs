@@ -4,7 +4,10 @@ use basalt_model::{DiskId, FeatureLevel, MemberId, Revision};
 use basalt_proto::membership as proto;
 use basalt_wire::{self as wire, WireError};
 
-use crate::{Client, ClientError, client::membership};
+use crate::{
+    Client, ClientError,
+    client::{call, membership},
+};
 
 /// Role of a member in the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,10 +63,7 @@ pub struct MembersInfo {
 impl Client {
     /// The members.
     pub async fn list_members(&self) -> Result<MembersInfo, ClientError> {
-        let request = proto::ListMembersRequest {};
-        let answer = self
-            .call(request, |channel, request| async move { membership(channel).list_members(request).await })
-            .await?;
+        let answer = call!(self, membership.list_members, proto::ListMembersRequest {});
         Ok(MembersInfo {
             members: answer.members.into_iter().map(decode).collect::<Result<_, _>>()?,
             leader: MemberId::new(answer.leader_id),
@@ -75,10 +75,7 @@ impl Client {
     /// The highest id that a member has or had; `None` from a control plane that is too old to tell. Any
     /// higher id is free for a new member.
     pub async fn highest_member_id(&self) -> Result<Option<MemberId>, ClientError> {
-        let request = proto::ListMembersRequest {};
-        let answer = self
-            .call(request, |channel, request| async move { membership(channel).list_members(request).await })
-            .await?;
+        let answer = call!(self, membership.list_members, proto::ListMembersRequest {});
         Ok(MemberId::new(answer.highest_id))
     }
 
@@ -86,11 +83,7 @@ impl Client {
     /// when this returns.
     pub async fn transfer_leadership(&self, to: Option<MemberId>) -> Result<MemberId, ClientError> {
         let request = proto::TransferLeadershipRequest { to: to.map_or(0, MemberId::get) };
-        let answer = self
-            .call(request, |channel, request| async move {
-                membership(channel).transfer_leadership(request).await
-            })
-            .await?;
+        let answer = call!(self, membership.transfer_leadership, request);
         MemberId::new(answer.to).ok_or_else(|| WireError::Missing { field: "to" }.into())
     }
 }

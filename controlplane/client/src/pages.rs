@@ -3,8 +3,9 @@
 use std::{future::Future, pin::Pin};
 
 use basalt_model::Revision;
+use basalt_wire::WireError;
 
-use crate::ClientError;
+use crate::{Client, ClientError};
 
 /// Complete list of one kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,8 +19,21 @@ pub struct Listing<T> {
 /// One page as it was fetched.
 pub(crate) struct Page<T> {
     pub(crate) items: Vec<T>,
-    pub(crate) next_token: String,
-    pub(crate) revision: Revision,
+    next_token: String,
+    revision: Revision,
+}
+
+impl<T> Page<T> {
+    /// Makes a page of the fields of an answer.
+    pub(crate) fn decode<M>(
+        messages: Vec<M>,
+        decode: impl Fn(M) -> Result<T, WireError>,
+        next_token: String,
+        revision: u64,
+    ) -> Result<Self, ClientError> {
+        let items = messages.into_iter().map(decode).collect::<Result<_, _>>()?;
+        Ok(Self { items, next_token, revision: Revision(revision) })
+    }
 }
 
 type Fetch<T> =
@@ -35,13 +49,14 @@ pub struct Pages<T> {
 }
 
 impl<T> Pages<T> {
-    pub(crate) fn new<F, R>(fetch: F) -> Self
+    pub(crate) fn new<F, R>(client: &Client, fetch: F) -> Self
     where
-        F: Fn(String) -> R + Send + Sync + 'static,
+        F: Fn(Client, String) -> R + Send + Sync + 'static,
         R: Future<Output = Result<Page<T>, ClientError>> + Send + 'static,
     {
+        let client = client.clone();
         Self {
-            fetch: Box::new(move |token| Box::pin(fetch(token))),
+            fetch: Box::new(move |token| Box::pin(fetch(client.clone(), token))),
             token: Some(String::new()),
             revision: None,
         }

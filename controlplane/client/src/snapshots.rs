@@ -1,12 +1,12 @@
 //! Reads of snapshots.
 
-use basalt_model::{Revision, Snapshot, SnapshotName, VolumeId};
+use basalt_model::{Snapshot, SnapshotName, VolumeId};
 use basalt_proto::api::{self, get_snapshot_request};
 use basalt_wire as wire;
 
 use crate::{
     Client, ClientError, Pages,
-    client::{PAGE_SIZE, control, found},
+    client::{PAGE_SIZE, call, control, found},
     pages::Page,
 };
 
@@ -32,21 +32,10 @@ impl Client {
 
     /// Lists snapshots, page by page, including those that are released or being deleted.
     pub fn snapshots(&self) -> Pages<Snapshot> {
-        let client = self.clone();
-        Pages::new(move |page_token| {
-            let client = client.clone();
-            async move {
-                let request = api::ListSnapshotsRequest { page_size: PAGE_SIZE, page_token };
-                let answer = client
-                    .call(request, |channel, request| async move {
-                        control(channel).list_snapshots(request).await
-                    })
-                    .await?;
-                let items = answer.snapshots.into_iter().map(wire::snapshot::decode);
-                let items = items.collect::<Result<_, _>>()?;
-                let revision = Revision(answer.revision);
-                Ok(Page { items, next_token: answer.next_page_token, revision })
-            }
+        Pages::new(self, |client, page_token| async move {
+            let request = api::ListSnapshotsRequest { page_size: PAGE_SIZE, page_token };
+            let answer = call!(client, control.list_snapshots, request);
+            Page::decode(answer.snapshots, wire::snapshot::decode, answer.next_page_token, answer.revision)
         })
     }
 }

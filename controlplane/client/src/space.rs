@@ -1,25 +1,21 @@
 //! Space of volumes and snapshots, and the snapshots that give way when it is short.
 
-use basalt_model::{Revision, SpaceUse, VolumeId};
+use basalt_model::{SpaceUse, VolumeId};
 use basalt_proto::api;
 use basalt_wire as wire;
 
 use crate::{
     Client, ClientError, Pages,
-    client::{PAGE_SIZE, control},
+    client::{PAGE_SIZE, call, control},
     pages::Page,
 };
 
 impl Client {
     /// The space of all volumes and snapshots by id, page by page, with the entries of [`Self::space_of`].
     pub fn space(&self) -> Pages<SpaceUse> {
-        let client = self.clone();
-        Pages::new(move |page_token| {
-            let client = client.clone();
-            async move {
-                let request = api::ListSpaceRequest { page_size: PAGE_SIZE, page_token, id: String::new() };
-                client.list_space(request).await
-            }
+        Pages::new(self, |client, page_token| async move {
+            let request = api::ListSpaceRequest { page_size: PAGE_SIZE, page_token, id: String::new() };
+            client.list_space(request).await
         })
     }
 
@@ -41,10 +37,7 @@ impl Client {
     }
 
     async fn list_space(&self, request: api::ListSpaceRequest) -> Result<Page<SpaceUse>, ClientError> {
-        let answer = self
-            .call(request, |channel, request| async move { control(channel).list_space(request).await })
-            .await?;
-        let items = answer.space.into_iter().map(wire::space::decode).collect::<Result<_, _>>()?;
-        Ok(Page { items, next_token: answer.next_page_token, revision: Revision(answer.revision) })
+        let answer = call!(self, control.list_space, request);
+        Page::decode(answer.space, wire::space::decode, answer.next_page_token, answer.revision)
     }
 }
