@@ -4,6 +4,7 @@ use basalt_desired::{CacheMode, CacheReport, CacheState, DesiredCache};
 use basalt_model::{Bytes, CacheObserved, CacheSpec, Problem};
 use basalt_proto::api;
 
+use crate::enums::WireEnum;
 use crate::{WireError, decode_problem, encode_problem};
 
 pub(crate) fn encode_desired(cache: &DesiredCache) -> api::CacheSpec {
@@ -51,14 +52,8 @@ pub(crate) fn encode_report(cache: &CacheReport) -> api::CacheStatus {
 }
 
 pub(crate) fn encode_observed(cache: &CacheObserved) -> api::CacheStatus {
-    let state = match cache.state {
-        CacheState::Online => api::CacheState::Online,
-        CacheState::Draining => api::CacheState::Draining,
-        CacheState::Offline => api::CacheState::Offline,
-        CacheState::Lost => api::CacheState::Lost,
-    };
     api::CacheStatus {
-        state: state.into(),
+        state: cache.state.encode().into(),
         mode: encode_mode(cache.mode).into(),
         capacity_bytes: cache.capacity.0,
         used_bytes: cache.used.0,
@@ -71,15 +66,7 @@ pub(crate) fn encode_observed(cache: &CacheObserved) -> api::CacheStatus {
 
 pub(crate) fn decode_observed(cache: api::CacheStatus) -> Result<CacheObserved, WireError> {
     Ok(CacheObserved {
-        state: match cache.state() {
-            api::CacheState::Online => CacheState::Online,
-            api::CacheState::Draining => CacheState::Draining,
-            api::CacheState::Offline => CacheState::Offline,
-            api::CacheState::Lost => CacheState::Lost,
-            api::CacheState::Unspecified => {
-                return Err(WireError::Unknown { field: "pools.cache.state", value: cache.state });
-            }
-        },
+        state: CacheState::decode("pools.cache.state", cache.state)?,
         mode: decode_mode(cache.mode)?,
         capacity: Bytes(cache.capacity_bytes),
         used: Bytes(cache.used_bytes),

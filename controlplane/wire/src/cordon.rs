@@ -5,21 +5,16 @@ use std::collections::BTreeSet;
 use basalt_model::{Cordon, CordonPhase, CordonRequest, DrainPolicy, MemberId, NodeName};
 use basalt_proto::api;
 
+use crate::enums::WireEnum;
 use crate::{WireError, decode_problem, encode_problem, name};
 
 /// Encodes the cordon of a node.
 pub fn encode(node: &NodeName, cordon: &Cordon) -> api::Cordon {
-    let phase = match cordon.phase {
-        CordonPhase::Waiting => api::CordonPhase::Waiting,
-        CordonPhase::Stopping => api::CordonPhase::Stopping,
-        CordonPhase::Released => api::CordonPhase::Released,
-        CordonPhase::Returning => api::CordonPhase::Returning,
-    };
     api::Cordon {
         node: node.to_string(),
         policy: encode_policy(cordon.policy),
         member_ids: cordon.members.iter().map(|id| id.get()).collect(),
-        phase: phase.into(),
+        phase: cordon.phase.encode().into(),
         obstacle: cordon.obstacle.as_ref().map(encode_problem),
         warning: cordon.warning.clone(),
     }
@@ -27,15 +22,7 @@ pub fn encode(node: &NodeName, cordon: &Cordon) -> api::Cordon {
 
 /// Decodes a cordon, with the name of its node.
 pub fn decode(cordon: api::Cordon) -> Result<(NodeName, Cordon), WireError> {
-    let phase = match cordon.phase() {
-        api::CordonPhase::Waiting => CordonPhase::Waiting,
-        api::CordonPhase::Stopping => CordonPhase::Stopping,
-        api::CordonPhase::Released => CordonPhase::Released,
-        api::CordonPhase::Returning => CordonPhase::Returning,
-        api::CordonPhase::Unspecified => {
-            return Err(WireError::Unknown { field: "cordon.phase", value: cordon.phase });
-        }
-    };
+    let phase = CordonPhase::decode("cordon.phase", cordon.phase)?;
     let (policy, members) = (decode_policy(cordon.policy)?, decode_members(&cordon.member_ids)?);
     let (obstacle, warning) = (cordon.obstacle.map(decode_problem), cordon.warning);
     Ok((name("cordon.node", &cordon.node)?, Cordon { policy, members, phase, obstacle, warning }))

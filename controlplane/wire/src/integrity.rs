@@ -3,16 +3,10 @@
 use basalt_model::{Damage, Integrity, IntegrityReport, IntegrityState, Timestamp};
 use basalt_proto::api;
 
+use crate::enums::WireEnum;
 use crate::{WireError, at_most, name, optional_name, text};
 
 pub(crate) fn encode(summary: &Integrity) -> api::Integrity {
-    let state = match summary.state {
-        IntegrityState::Verified => api::IntegrityState::Verified,
-        IntegrityState::Verifying => api::IntegrityState::Verifying,
-        IntegrityState::Repairing => api::IntegrityState::Repairing,
-        IntegrityState::Conflicting => api::IntegrityState::Conflicting,
-        IntegrityState::Damaged => api::IntegrityState::Damaged,
-    };
     let damage = |damage: &Damage| api::Damage {
         snapshot: text(damage.snapshot.as_ref()),
         node: damage.node.to_string(),
@@ -21,7 +15,7 @@ pub(crate) fn encode(summary: &Integrity) -> api::Integrity {
         lost_offsets: damage.lost_offsets.clone(),
     };
     api::Integrity {
-        state: state.into(),
+        state: summary.state.encode().into(),
         since_ms: summary.since.0,
         scrub_percent: summary.scrub_percent.map(u32::from),
         scrub_requested: summary.scrub_requested,
@@ -38,16 +32,7 @@ pub(crate) fn encode(summary: &Integrity) -> api::Integrity {
 }
 
 pub(crate) fn decode(summary: api::Integrity) -> Result<Integrity, WireError> {
-    let state = match summary.state() {
-        api::IntegrityState::Verified => IntegrityState::Verified,
-        api::IntegrityState::Verifying => IntegrityState::Verifying,
-        api::IntegrityState::Repairing => IntegrityState::Repairing,
-        api::IntegrityState::Conflicting => IntegrityState::Conflicting,
-        api::IntegrityState::Damaged => IntegrityState::Damaged,
-        api::IntegrityState::Unspecified => {
-            return Err(WireError::Unknown { field: "integrity.state", value: summary.state });
-        }
-    };
+    let state = IntegrityState::decode("integrity.state", summary.state)?;
     Ok(Integrity {
         state,
         since: Timestamp(summary.since_ms),

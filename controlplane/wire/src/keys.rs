@@ -6,6 +6,7 @@ use basalt_model::{
 use basalt_proto::api::{self, change_key_request::Change, supplied_key::Outcome};
 use basalt_proto::node;
 
+use crate::enums::WireEnum;
 use crate::{WireError, required, uuid};
 
 /// Data key that the key service has, or the reason why it failed.
@@ -20,16 +21,9 @@ pub fn encode(view: &KeyView) -> api::Key {
         deleted: user.is_deleted,
         has_newest_wrap: user.has_newest_wrap,
     };
-    let stage = match view.key.stage {
-        KeyStage::Creating => api::KeyStage::Creating,
-        KeyStage::Ready => api::KeyStage::Ready,
-        KeyStage::Rotating => api::KeyStage::Rotating,
-        KeyStage::Retiring => api::KeyStage::Retiring,
-        KeyStage::Destroying => api::KeyStage::Destroying,
-    };
     api::Key {
         id: view.id.to_string(),
-        stage: stage.into(),
+        stage: view.key.stage.encode().into(),
         wrapped: view.key.wrapped.as_ref().map(encode_wrapped),
         wrapped_revision: view.key.wrapped_at.0,
         imported_check: view.key.imported.map(|check| check.0.to_vec()),
@@ -47,14 +41,7 @@ pub fn decode(key: api::Key) -> Result<KeyView, WireError> {
         let api::KeyUser { id, name, snapshot: is_snapshot, deleted: is_deleted, has_newest_wrap } = user;
         Ok(KeyUser { id: uuid("family.id", &id)?, name, is_snapshot, is_deleted, has_newest_wrap })
     };
-    let stage = match key.stage() {
-        api::KeyStage::Creating => KeyStage::Creating,
-        api::KeyStage::Ready => KeyStage::Ready,
-        api::KeyStage::Rotating => KeyStage::Rotating,
-        api::KeyStage::Retiring => KeyStage::Retiring,
-        api::KeyStage::Destroying => KeyStage::Destroying,
-        api::KeyStage::Unspecified => return Err(WireError::Unknown { field: "stage", value: key.stage }),
-    };
+    let stage = KeyStage::decode("stage", key.stage)?;
     Ok(KeyView {
         id: uuid("id", &key.id)?,
         key: Key {

@@ -23,6 +23,7 @@ mod vacant;
 pub mod volume;
 
 mod cache;
+mod enums;
 mod integrity;
 mod nvme;
 mod policy;

@@ -9,6 +9,7 @@ use basalt_model::{
 };
 use basalt_proto::api::{self, node_spec};
 
+use super::enums::WireEnum;
 use super::replicas::{decode_drain, encode_drain};
 use super::{
     WireError, address, cache, decode_problem, encode_problem, name, nvme, optional_name, optional_uuid,
@@ -250,7 +251,7 @@ pub fn encode_pools(observed: &NodeObserved) -> Vec<api::PoolStatus> {
     let encode = |(name, pool): (&PoolName, &PoolObserved)| api::PoolStatus {
         name: name.to_string(),
         id: text(pool.id.as_ref()),
-        health: encode_pool_health(pool.health).into(),
+        health: pool.health.encode().into(),
         capacity_bytes: pool.capacity.0,
         used_bytes: pool.used.0,
         block_size_bytes: pool.block_size,
@@ -265,28 +266,10 @@ pub fn encode_pools(observed: &NodeObserved) -> Vec<api::PoolStatus> {
     observed.pools.iter().map(encode).collect()
 }
 
-pub(crate) fn encode_pool_health(health: PoolHealth) -> api::PoolHealth {
-    match health {
-        PoolHealth::Pending => api::PoolHealth::Pending,
-        PoolHealth::Online => api::PoolHealth::Online,
-        PoolHealth::ReadOnly => api::PoolHealth::ReadOnly,
-        PoolHealth::Faulted => api::PoolHealth::Faulted,
-    }
-}
-
-pub(crate) fn encode_disk_health(health: DiskHealth) -> api::DiskHealth {
-    match health {
-        DiskHealth::Online => api::DiskHealth::Online,
-        DiskHealth::Suspected => api::DiskHealth::Suspected,
-        DiskHealth::Faulted => api::DiskHealth::Faulted,
-        DiskHealth::Offline => api::DiskHealth::Offline,
-    }
-}
-
 fn encode_disk(path: &DiskPath, disk: &DiskObserved) -> api::DiskStatus {
     api::DiskStatus {
         path: path.to_string(),
-        health: encode_disk_health(disk.health).into(),
+        health: disk.health.encode().into(),
         capacity_bytes: disk.capacity.0,
         problem: disk.problem.as_ref().map(encode_problem),
         nvme: disk.nvme.as_ref().map(nvme::encode),
@@ -297,15 +280,7 @@ fn encode_disk(path: &DiskPath, disk: &DiskObserved) -> api::DiskStatus {
 pub fn decode_pools(pools: Vec<api::PoolStatus>) -> Result<BTreeMap<PoolName, PoolObserved>, WireError> {
     let mut decoded = BTreeMap::new();
     for pool in pools {
-        let health = match pool.health() {
-            api::PoolHealth::Pending => PoolHealth::Pending,
-            api::PoolHealth::Online => PoolHealth::Online,
-            api::PoolHealth::ReadOnly => PoolHealth::ReadOnly,
-            api::PoolHealth::Faulted => PoolHealth::Faulted,
-            api::PoolHealth::Unspecified => {
-                return Err(WireError::Unknown { field: "pools.health", value: pool.health });
-            }
-        };
+        let health = PoolHealth::decode("pools.health", pool.health)?;
         let mut disks = BTreeMap::new();
         for disk in pool.disks {
             let (path, observed) = decode_disk(disk)?;
@@ -331,15 +306,7 @@ pub fn decode_pools(pools: Vec<api::PoolStatus>) -> Result<BTreeMap<PoolName, Po
 }
 
 fn decode_disk(disk: api::DiskStatus) -> Result<(DiskPath, DiskObserved), WireError> {
-    let health = match disk.health() {
-        api::DiskHealth::Online => DiskHealth::Online,
-        api::DiskHealth::Suspected => DiskHealth::Suspected,
-        api::DiskHealth::Faulted => DiskHealth::Faulted,
-        api::DiskHealth::Offline => DiskHealth::Offline,
-        api::DiskHealth::Unspecified => {
-            return Err(WireError::Unknown { field: "pools.disks.health", value: disk.health });
-        }
-    };
+    let health = DiskHealth::decode("pools.disks.health", disk.health)?;
     let observed = DiskObserved {
         health,
         capacity: Bytes(disk.capacity_bytes),

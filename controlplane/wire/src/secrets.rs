@@ -6,6 +6,7 @@ use basalt_desired::{HostSecret, Login, LoginKey, Proof};
 use basalt_proto::api;
 
 use crate::WireError;
+use crate::enums::WireEnum;
 
 type Secrets = BTreeMap<String, HostSecret>;
 type Logins = BTreeMap<String, Login>;
@@ -45,15 +46,9 @@ pub(crate) fn decode_key(bytes: Vec<u8>) -> Result<LoginKey, WireError> {
 }
 
 fn encode_login(login: &Login) -> api::Login {
-    let proof = match login.proof {
-        Proof::None => api::Proof::None,
-        Proof::Chap => api::Proof::Chap,
-        Proof::DhChap => api::Proof::DhChap,
-        Proof::Tls => api::Proof::Tls,
-    };
     api::Login {
         version: login.version,
-        proof: proof.into(),
+        proof: login.proof.encode().into(),
         keys: login.keys.iter().map(|key| key.0.to_vec()).collect(),
         addresses: login.addresses.iter().flatten().map(ToString::to_string).collect(),
         any_address: login.addresses.is_none(),
@@ -61,15 +56,7 @@ fn encode_login(login: &Login) -> api::Login {
 }
 
 fn decode_login(login: api::Login) -> Result<Login, WireError> {
-    let proof = match login.proof() {
-        api::Proof::None => Proof::None,
-        api::Proof::Chap => Proof::Chap,
-        api::Proof::DhChap => Proof::DhChap,
-        api::Proof::Tls => Proof::Tls,
-        api::Proof::Unspecified => {
-            return Err(WireError::Unknown { field: "logins.proof", value: login.proof });
-        }
-    };
+    let proof = Proof::decode("logins.proof", login.proof)?;
     let addresses = login.addresses.iter().map(|text| text.parse()).collect::<Result<_, _>>();
     let addresses = addresses.map_err(|source| WireError::Address { field: "logins.addresses", source })?;
     Ok(Login {

@@ -8,6 +8,7 @@ use basalt_model::{
 use basalt_proto::api;
 use uuid::Uuid;
 
+use super::enums::WireEnum;
 use super::policy::PolicyFields;
 use super::{
     WireError, address, attachment, decode_problem, encode_problem, integrity, name, optional_name,
@@ -340,12 +341,7 @@ pub fn encode_observed(observed: &VolumeObserved) -> api::VolumeObserved {
     let path = |path: &PathObserved, transport: api::Transport| api::VolumePath {
         node: path.node.to_string(),
         address: path.address.to_string(),
-        ana_state: match path.ana {
-            AnaState::Optimized => api::AnaState::Optimized,
-            AnaState::NonOptimized => api::AnaState::NonOptimized,
-            AnaState::Inaccessible => api::AnaState::Inaccessible,
-        }
-        .into(),
+        ana_state: path.ana.encode().into(),
         transport: transport.into(),
     };
     api::VolumeObserved {
@@ -416,14 +412,7 @@ fn decode_path(path: &api::VolumePath) -> Result<PathObserved, WireError> {
     Ok(PathObserved {
         node: name("observed.paths.node", &path.node)?,
         address: address("observed.paths.address", &path.address)?,
-        ana: match path.ana_state() {
-            api::AnaState::Optimized => AnaState::Optimized,
-            api::AnaState::NonOptimized => AnaState::NonOptimized,
-            api::AnaState::Inaccessible => AnaState::Inaccessible,
-            api::AnaState::Unspecified => {
-                return Err(WireError::Unknown { field: "observed.paths.ana_state", value: path.ana_state });
-            }
-        },
+        ana: AnaState::decode("observed.paths.ana_state", path.ana_state)?,
     })
 }
 

@@ -21,9 +21,10 @@ use basalt_proto::{
 use uuid::Uuid;
 
 use crate::attachment::{decode_host, encode_host};
+use crate::enums::WireEnum;
 use crate::node::{
-    decode_addresses, decode_blank_disks, decode_layout, decode_listener, decode_pools, encode_disk_health,
-    encode_layout, encode_listener, encode_pool_health,
+    decode_addresses, decode_blank_disks, decode_layout, decode_listener, decode_pools, encode_layout,
+    encode_listener,
 };
 use crate::policy::PolicyFields;
 use crate::volume::{decode_epoch, decode_observed, encode_epoch};
@@ -171,11 +172,7 @@ fn encode_volume(volume: &DesiredVolume) -> proto::DesiredVolume {
         size_bytes: volume.size,
         generation: volume.generation.0,
         epoch: Some(encode_epoch(volume.epoch)),
-        provision: match volume.provision {
-            Provision::Create => proto::Provision::Create,
-            Provision::Expect => proto::Provision::Expect,
-        }
-        .into(),
+        provision: volume.provision.encode().into(),
         identity: Some(api::VolumeIdentity {
             nqn: volume.nqn.clone(),
             nsid: volume.nsid,
@@ -215,13 +212,7 @@ fn encode_volume(volume: &DesiredVolume) -> proto::DesiredVolume {
 const ANY_HOST: &str = "*";
 
 fn decode_volume(volume: proto::DesiredVolume) -> Result<DesiredVolume, WireError> {
-    let provision = match volume.provision() {
-        proto::Provision::Create => Provision::Create,
-        proto::Provision::Expect => Provision::Expect,
-        proto::Provision::Unspecified => {
-            return Err(WireError::Unknown { field: "volumes.provision", value: volume.provision });
-        }
-    };
+    let provision = Provision::decode("volumes.provision", volume.provision)?;
     let snapshot_of = optional_uuid("volumes.snapshot_of", &volume.snapshot_of)?;
     let restored_from = optional_uuid("volumes.restored_from", &volume.restored_from)?;
     let content = match (snapshot_of, restored_from) {
@@ -380,7 +371,7 @@ fn encode_socket_report(socket: &SocketReport) -> (String, api::SocketStatus) {
 fn encode_pool_report(pool: &PoolReport) -> api::PoolStatus {
     let disk = |disk: &DiskReport| api::DiskStatus {
         path: disk.path.clone(),
-        health: encode_disk_health(disk.health).into(),
+        health: disk.health.encode().into(),
         capacity_bytes: disk.capacity,
         problem: disk.problem.as_ref().map(encode_problem),
         nvme: disk.nvme.as_ref().map(nvme::encode),
@@ -388,7 +379,7 @@ fn encode_pool_report(pool: &PoolReport) -> api::PoolStatus {
     api::PoolStatus {
         name: pool.name.clone(),
         id: text(pool.id.as_ref()),
-        health: encode_pool_health(pool.health).into(),
+        health: pool.health.encode().into(),
         capacity_bytes: pool.capacity,
         used_bytes: pool.used,
         block_size_bytes: pool.block_size,

@@ -11,6 +11,7 @@ use basalt_proto::node as proto;
 
 use super::{decode_reservation, encode_reservation};
 use crate::attachment::{decode_host, encode_host};
+use crate::enums::WireEnum;
 use crate::node::decode_addresses;
 use crate::replicas::{decode_role, encode_role};
 use crate::volume::{decode_epoch, encode_epoch};
@@ -126,12 +127,7 @@ fn decode_replica(replica: proto::DesiredReplica) -> Result<DesiredReplica, Wire
 fn encode_mirror(mirror: &MirrorReport) -> proto::MirrorReport {
     proto::MirrorReport {
         epoch: Some(encode_epoch(mirror.epoch)),
-        phase: match mirror.phase {
-            MirrorPhase::Fencing => proto::MirrorPhase::Fencing,
-            MirrorPhase::Serving => proto::MirrorPhase::Serving,
-            MirrorPhase::NeedsEpoch => proto::MirrorPhase::NeedsEpoch,
-        }
-        .into(),
+        phase: mirror.phase.encode().into(),
         stored_version: mirror.stored_version.0,
         request: mirror.request.as_ref().map(|request| proto::SetRequest {
             from_version: request.from.0,
@@ -145,14 +141,7 @@ fn encode_mirror(mirror: &MirrorReport) -> proto::MirrorReport {
 }
 
 fn decode_mirror(mirror: proto::MirrorReport) -> Result<MirrorReport, WireError> {
-    let phase = match mirror.phase() {
-        proto::MirrorPhase::Fencing => MirrorPhase::Fencing,
-        proto::MirrorPhase::Serving => MirrorPhase::Serving,
-        proto::MirrorPhase::NeedsEpoch => MirrorPhase::NeedsEpoch,
-        proto::MirrorPhase::Unspecified => {
-            return Err(WireError::Unknown { field: "mirror.phase", value: mirror.phase });
-        }
-    };
+    let phase = MirrorPhase::decode("mirror.phase", mirror.phase)?;
     if mirror.request.as_ref().is_some_and(|request| request.members.is_empty()) {
         return Err(WireError::Missing { field: "mirror.request.members" });
     }
