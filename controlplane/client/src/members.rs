@@ -54,6 +54,8 @@ pub struct MembersInfo {
     pub members: Vec<MemberInfo>,
     /// The leader, when one is known.
     pub leader: Option<MemberId>,
+    /// The highest id that a member has or had. Any higher id is free for a new member.
+    pub highest_id: Option<MemberId>,
     /// The raft term.
     pub term: u64,
     /// The revision of the answer.
@@ -67,16 +69,10 @@ impl Client {
         Ok(MembersInfo {
             members: answer.members.into_iter().map(decode).collect::<Result<_, _>>()?,
             leader: MemberId::new(answer.leader_id),
+            highest_id: MemberId::new(answer.highest_id),
             term: answer.term,
             revision: Revision(answer.revision),
         })
-    }
-
-    /// The highest id that a member has or had; `None` from a control plane that is too old to tell. Any
-    /// higher id is free for a new member.
-    pub async fn highest_member_id(&self) -> Result<Option<MemberId>, ClientError> {
-        let answer = call!(self, membership.list_members, proto::ListMembersRequest {});
-        Ok(MemberId::new(answer.highest_id))
     }
 
     /// Makes another voter the leader; `None` chooses the one that is furthest. The transfer is under way

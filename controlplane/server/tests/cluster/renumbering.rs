@@ -83,7 +83,7 @@ async fn the_operator_replaces_a_member_without_its_directory_at_the_same_addres
     }
     operator.change_once(&replace_member(&cluster, 3, 4)).await.unwrap();
     operator.change_once(&Mutation::RemoveMember { id: member_id(4) }).await.unwrap();
-    assert_eq!(operator.highest_member_id().await.unwrap(), Some(member_id(4)));
+    assert_eq!(operator.list_members().await.unwrap().highest_id, Some(member_id(4)));
 
     let ports = (cluster.member(3).api, cluster.member(3).peer);
     let successor = cluster.member_mut(5);

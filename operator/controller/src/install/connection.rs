@@ -84,7 +84,7 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
     let status = client.cluster_status().await?;
     let Some(id) = status.cluster else { return Ok(None) };
     // Read before the members: an id that is known as used, and is not among them, counts as removed.
-    let Some(highest_member) = client.highest_member_id().await? else { return Ok(None) };
+    let Some(highest_member) = client.list_members().await?.highest_id else { return Ok(None) };
     let mut group = client.list_members().await?;
     for _ in 1..POLLS_MAX {
         if !group.members.iter().all(is_healthy) {
