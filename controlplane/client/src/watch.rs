@@ -75,11 +75,6 @@ impl Watch {
         Self { client, from, place: None, stream: None, endpoint: String::new(), waits: waits() }
     }
 
-    /// The revision from which this watch would go on.
-    pub fn resumes_from(&self) -> Revision {
-        self.from
-    }
-
     /// The next event. Waits for as long as it takes, over failures of members and networks; an error means
     /// that no waiting would help (the role may not watch, or a newer server says what this version does not
     /// understand).

@@ -361,11 +361,6 @@ impl<D: Disk> Member<D> {
     pub fn membership(&self) -> Membership {
         self.group.membership()
     }
-
-    /// The events after a revision, if the history reaches back so far.
-    pub fn history(&self, from: Revision) -> Option<Vec<Event>> {
-        self.history.since(from).filter(|_| from <= self.state.revision())
-    }
 }
 
 /// Returns true if the status has changed in more than its counters.

@@ -50,12 +50,6 @@ impl Fixture {
         Ok(fixture)
     }
 
-    /// Folder of the fixture: endpoint, logs, command lines.
-    #[must_use]
-    pub fn layout(&self) -> &Layout {
-        &self.layout
-    }
-
     /// Kubeconfig of the administrator.
     #[must_use]
     pub fn kubeconfig(&self) -> PathBuf {

@@ -66,13 +66,6 @@ pub struct Tally {
     pub cut: u64,
 }
 
-impl Tally {
-    /// Sum of all faults without the messages that a cut stopped: the cut is one fault.
-    pub fn faults(&self) -> u64 {
-        self.lost + self.repeated + self.late
-    }
-}
-
 /// Network between all processes of one world.
 #[derive(Debug)]
 pub struct Network {

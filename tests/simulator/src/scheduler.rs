@@ -63,11 +63,6 @@ impl<E> Scheduler<E> {
         self.now
     }
 
-    /// Number of events that wait.
-    pub fn waiting(&self) -> usize {
-        self.due.len()
-    }
-
     /// Schedules `event` for `at`, or for now if that is past.
     pub fn at(&mut self, at: Instant, event: E) {
         let order = self.random.next_u64();

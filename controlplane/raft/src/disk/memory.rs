@@ -50,7 +50,6 @@ struct Shared {
     next: u64,
     #[cfg(feature = "testing")]
     fault: Option<DiskFault>,
-    syncs: u64,
     /// Crash counter. File handles from before a crash are invalid.
     generation: u64,
 }
@@ -136,7 +135,6 @@ impl Disk for MemoryDisk {
     fn sync_directory(&mut self) -> Result<(), DiskError> {
         self.check("sync", "", true)?;
         let shared = &mut *self.shared.borrow_mut();
-        shared.syncs += 1;
         shared.durable_names = shared.names.clone();
         Ok(())
     }
@@ -163,7 +161,6 @@ impl MemoryFile {
         if self.generation != shared.generation {
             return Err(missing(operation, &self.name));
         }
-        shared.syncs += u64::from(operation == "sync");
         let inode = shared.inodes.get_mut(&self.inode).ok_or_else(|| missing(operation, &self.name))?;
         act(inode).map_err(|source| DiskError::new(operation, &self.name, source))
     }

@@ -73,11 +73,6 @@ impl MemoryDisk {
         self.shared.borrow_mut().fault = fault;
     }
 
-    /// Number of syncs of files and of the directory.
-    pub fn syncs(&self) -> u64 {
-        self.shared.borrow().syncs
-    }
-
     /// The content of a file, for tests that inspect or damage it.
     pub fn content(&self, name: &str) -> Option<Vec<u8>> {
         let shared = self.shared.borrow();
