@@ -262,10 +262,9 @@ pub(crate) mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use basalt_model::{
-        AllocationUnit, AllowedHosts, AnaState, Bytes, DiskObserved, DiskPath, Epoch, Lifecycle, Listener,
-        Liveness, NodeName, NodeObserved, NodeSpec, OverProvisioning, PathObserved, PoolHealth, PoolLayout,
-        PoolName, PoolSpec, Revision, Selector, Timestamp, VolumeHealth, VolumeId, VolumeIdentity,
-        VolumeName, VolumeObserved, VolumeSpec,
+        AllowedHosts, AnaState, Bytes, DiskObserved, DiskPath, Epoch, Lifecycle, Listener, Liveness,
+        NodeName, NodeObserved, NodeSpec, PathObserved, PoolHealth, PoolName, PoolSpec, Revision, Selector,
+        Timestamp, VolumeHealth, VolumeId, VolumeIdentity, VolumeName, VolumeObserved, VolumeSpec,
     };
 
     use super::*;
@@ -308,14 +307,8 @@ pub(crate) mod tests {
                 size: Bytes(1 << 20),
                 generation: 1,
                 allocated: Some(Bytes(1 << 20)),
-                shortfall: None,
-                refused_host: None,
-                integrity: None,
-                attached_revision: None,
-                replica: None,
                 paths: vec![path],
-                rdma_paths: Vec::new(),
-                portals: Vec::new(),
+                ..VolumeObserved::default()
             }),
             provisioned: true,
             attachments: basalt_model::Attachments::default(),
@@ -337,17 +330,12 @@ pub(crate) mod tests {
         let disk =
             DiskObserved { health: DiskHealth::Offline, capacity: Bytes(1 << 30), problem: None, nvme: None };
         let seen = PoolObserved {
-            id: None,
             health: PoolHealth::ReadOnly,
             capacity: Bytes(1 << 30),
-            used: Bytes(0),
-            reclaimable: Bytes(0),
             allocation_unit: Bytes(1 << 20),
             disks: BTreeMap::from([(path.clone(), disk)]),
             problem: Some(Problem { reason: "DiskGone".into(), message: "it is gone".into() }),
-            block_size: None,
-            cache: None,
-            foreign_id: None,
+            ..PoolObserved::default()
         };
         let address = "192.0.2.7:4420".parse().unwrap();
         Node {
@@ -364,15 +352,7 @@ pub(crate) mod tests {
                 }],
                 pools: BTreeMap::from([(
                     pool.clone(),
-                    PoolSpec {
-                        disks: vec![path],
-                        labels: BTreeMap::new(),
-                        over_provisioning: OverProvisioning::default(),
-                        layout: PoolLayout::default(),
-                        allocation_unit: AllocationUnit::default(),
-                        driver: Default::default(),
-                        cache: None,
-                    },
+                    PoolSpec { disks: vec![path], ..PoolSpec::default() },
                 )]),
                 cores: Cores::List(vec![0, 2]),
                 unschedulable: false,

@@ -228,8 +228,7 @@ fn take_out<K: Ord>(index: &mut BTreeMap<K, BTreeSet<VolumeId>>, key: &K, id: Vo
 #[cfg(test)]
 mod tests {
     use basalt_model::{
-        AllowedHosts, Bytes, Epoch, PoolName, ReclaimPolicy, Revision, Selector, Timestamp, VolumeIdentity,
-        VolumeSpec, VolumeState,
+        Bytes, Epoch, PoolName, Revision, Timestamp, VolumeIdentity, VolumeSpec, VolumeState,
     };
 
     use super::*;
@@ -241,17 +240,7 @@ mod tests {
             id,
             name: VolumeName::new(format!("v-{number}")).unwrap(),
             uid: None,
-            spec: VolumeSpec {
-                size: Bytes(1 << 20),
-                replicas: 1,
-                replica_policy: basalt_model::ReplicaPolicy::default(),
-                thin: false,
-                allowed_hosts: AllowedHosts::default(),
-                selector: Selector::default(),
-                reclaim: ReclaimPolicy::Delete,
-                source: None,
-                ..VolumeSpec::default()
-            },
+            spec: VolumeSpec { size: Bytes(1 << 20), replicas: 1, ..VolumeSpec::default() },
             size: Bytes(1 << 20),
             footprint: Bytes(1 << 20),
             identity: VolumeIdentity::of(id),

@@ -181,14 +181,8 @@ impl Cluster {
             id: Some(PoolId::from_random(session.0.into())),
             health: PoolHealth::Online,
             capacity: Bytes(1 << 50),
-            used: Bytes(0),
-            reclaimable: Bytes(0),
             allocation_unit: Volume::SIZE_UNIT,
-            disks: BTreeMap::new(),
-            problem: None,
-            block_size: None,
-            cache: None,
-            foreign_id: None,
+            ..PoolObserved::default()
         };
         let path = PathObserved {
             node: desired.node.parse()?,
@@ -200,14 +194,9 @@ impl Cluster {
             size: Bytes(order.size),
             generation: order.generation.0,
             allocated: Some(Bytes(order.size)),
-            shortfall: None,
-            refused_host: None,
-            integrity: None,
-            attached_revision: None,
             paths: vec![path.clone()],
             replica: replica_report(order, self.dead.as_ref().map(NodeName::as_str)),
-            rdma_paths: Vec::new(),
-            portals: Vec::new(),
+            ..VolumeObserved::default()
         };
         let report = Report {
             revision: basalt_model::Revision(desired.revision.index),
@@ -279,15 +268,7 @@ pub(crate) fn node_spec(
     disk: &str,
     labels: BTreeMap<String, String>,
 ) -> Result<NodeSpec> {
-    let pool = PoolSpec {
-        disks: vec![disk.parse()?],
-        labels,
-        over_provisioning: Default::default(),
-        layout: Default::default(),
-        allocation_unit: Default::default(),
-        driver: Default::default(),
-        cache: None,
-    };
+    let pool = PoolSpec { disks: vec![disk.parse()?], labels, ..PoolSpec::default() };
     Ok(NodeSpec {
         listeners: vec![Listener { transport: Transport::Tcp, bind: address, advertise: address }],
         address: address.ip(),

@@ -12,9 +12,8 @@ use crate::run::{Seed, Tally, Violation};
 use basalt_clock::{Random, SeededRandom};
 use basalt_lvol::id as lvol;
 use basalt_model::{
-    AllocationUnit, AllowedHosts, Bytes, Cores, DiskPath, HostNqn, Mutation, NodeSpec, OverProvisioning,
-    PoolLayout, PoolSpec, ReclaimPolicy, Selector, SnapshotName, VolumeChange, VolumeName, VolumeSpec,
-    VolumeState,
+    AllowedHosts, Bytes, Cores, DiskPath, HostNqn, Mutation, NodeSpec, PoolSpec, ReclaimPolicy, Selector,
+    SnapshotName, VolumeChange, VolumeName, VolumeSpec, VolumeState,
 };
 use body::{AgentBody, Link};
 use reserver::Reserver;
@@ -249,18 +248,7 @@ pub(crate) fn node_spec(data: &Data, number: usize) -> NodeSpec {
     NodeSpec {
         address: listener.bind.ip(),
         listeners: vec![listener],
-        pools: BTreeMap::from([(
-            pool_name(),
-            PoolSpec {
-                disks,
-                labels: BTreeMap::new(),
-                over_provisioning: OverProvisioning::default(),
-                layout: PoolLayout::default(),
-                allocation_unit: AllocationUnit::default(),
-                driver: Default::default(),
-                cache: None,
-            },
-        )]),
+        pools: BTreeMap::from([(pool_name(), PoolSpec { disks, ..PoolSpec::default() })]),
         cores: Cores::Count(1),
         unschedulable: false,
         unsafe_no_iommu: false,

@@ -5,10 +5,7 @@ use std::time::Duration;
 use basalt_calls::{Answer, Call};
 use basalt_client::Object;
 use basalt_identity::{Connector, Role, Security};
-use basalt_model::{
-    AllowedHosts, Bytes, Liveness, Mutation, NodeName, ReclaimPolicy, Selector, VolumeName, VolumeSpec,
-    VolumeState,
-};
+use basalt_model::{AllowedHosts, Bytes, Liveness, Mutation, NodeName, VolumeName, VolumeSpec, VolumeState};
 use basalt_proto::{
     api,
     node::{self, control_message::Body as FromControl, node_message::Body as FromNode},
@@ -168,12 +165,7 @@ fn volume(name: &str) -> Mutation {
         spec: VolumeSpec {
             size: Bytes(16 << 20),
             replicas: 1,
-            replica_policy: basalt_model::ReplicaPolicy::default(),
-            thin: false,
             allowed_hosts: AllowedHosts(["*".parse().unwrap()].into()),
-            selector: Selector::default(),
-            reclaim: ReclaimPolicy::Delete,
-            source: None,
             ..VolumeSpec::default()
         },
         adopt: None,

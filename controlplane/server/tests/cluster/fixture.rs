@@ -279,15 +279,8 @@ pub(crate) fn put_node(name: NodeName, disk: &str) -> Mutation {
 }
 
 fn node_spec(disk: &str) -> NodeSpec {
-    let pool = basalt_model::PoolSpec {
-        disks: vec![disk.parse().unwrap()],
-        labels: std::collections::BTreeMap::new(),
-        over_provisioning: basalt_model::OverProvisioning::default(),
-        layout: basalt_model::PoolLayout::default(),
-        allocation_unit: basalt_model::AllocationUnit::default(),
-        driver: Default::default(),
-        cache: None,
-    };
+    let pool =
+        basalt_model::PoolSpec { disks: vec![disk.parse().unwrap()], ..basalt_model::PoolSpec::default() };
     NodeSpec {
         address: [127, 0, 0, 1].into(),
         listeners: vec![basalt_model::Listener {

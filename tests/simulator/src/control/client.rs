@@ -8,9 +8,9 @@ use crate::run::Violation;
 use basalt_clock::{Random, SeededRandom};
 use basalt_core::{ClientRequest, Read, ReadResult, Reply, RequestError};
 use basalt_model::{
-    AllocationUnit, AllowedHosts, Bytes, Cores, HostNqn, Lifecycle, Listener, Mutation, Node, NodeName,
-    NodeSpec, ObjectUid, OverProvisioning, PoolLayout, PoolName, PoolSpec, Receipt, ReclaimPolicy, RequestId,
-    Selector, Transport, Volume, VolumeChange, VolumeName, VolumeSpec,
+    AllowedHosts, Bytes, Cores, HostNqn, Lifecycle, Listener, Mutation, Node, NodeName, NodeSpec, ObjectUid,
+    PoolName, PoolSpec, Receipt, ReclaimPolicy, RequestId, Selector, Transport, Volume, VolumeChange,
+    VolumeName, VolumeSpec,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -93,15 +93,7 @@ pub fn node_spec(pool: &PoolName, port: u16, token: Token) -> NodeSpec {
         listeners: vec![Listener { transport: Transport::Tcp, bind: listen, advertise: listen }],
         pools: BTreeMap::from([(
             pool.clone(),
-            PoolSpec {
-                disks: vec![disk],
-                labels,
-                over_provisioning: OverProvisioning::default(),
-                layout: PoolLayout::default(),
-                allocation_unit: AllocationUnit::default(),
-                driver: Default::default(),
-                cache: None,
-            },
+            PoolSpec { disks: vec![disk], labels, ..PoolSpec::default() },
         )]),
         cores: Cores::Count(1),
         unschedulable: false,

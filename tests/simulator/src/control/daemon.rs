@@ -167,11 +167,7 @@ impl StandIn {
             used: Bytes(used),
             reclaimable: self.bin.size(),
             allocation_unit: Bytes(1 << 20),
-            disks: BTreeMap::new(),
-            problem: None,
-            block_size: None,
-            cache: None,
-            foreign_id: None,
+            ..PoolObserved::default()
         };
         let pools = if self.has_pool { BTreeMap::from([(self.pool.clone(), pool)]) } else { BTreeMap::new() };
         NodeObserved {

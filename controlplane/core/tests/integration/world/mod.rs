@@ -276,15 +276,7 @@ pub fn node_name(name: &str) -> NodeName {
 }
 
 pub fn put_node(name: &str) -> Mutation {
-    let pool = PoolSpec {
-        disks: vec![DiskPath::new("/disk").unwrap()],
-        labels: BTreeMap::new(),
-        over_provisioning: OverProvisioning::default(),
-        layout: PoolLayout::default(),
-        allocation_unit: AllocationUnit::default(),
-        driver: Default::default(),
-        cache: None,
-    };
+    let pool = PoolSpec { disks: vec![DiskPath::new("/disk").unwrap()], ..PoolSpec::default() };
     Mutation::PutNode {
         name: node_name(name),
         uid: Some(ObjectUid::new(format!("uid-{name}")).unwrap()),
@@ -308,17 +300,7 @@ pub fn create_volume(name: &str, mib: u64) -> Mutation {
         name: VolumeName::new(name).unwrap(),
         uid: Some(ObjectUid::new(format!("uid-{name}")).unwrap()),
         adopt: None,
-        spec: VolumeSpec {
-            size: Bytes(mib << 20),
-            replicas: 1,
-            replica_policy: Default::default(),
-            thin: false,
-            allowed_hosts: AllowedHosts::default(),
-            selector: Selector::default(),
-            reclaim: ReclaimPolicy::Delete,
-            source: None,
-            ..VolumeSpec::default()
-        },
+        spec: VolumeSpec { size: Bytes(mib << 20), replicas: 1, ..VolumeSpec::default() },
     }
 }
 
@@ -348,14 +330,8 @@ pub fn observed(mib: u64) -> NodeObserved {
         id: Some(PoolId::from_random(5)),
         health: PoolHealth::Online,
         capacity: Bytes(mib << 20),
-        used: Bytes(0),
-        reclaimable: Bytes(0),
         allocation_unit: Bytes(1 << 20),
-        disks: BTreeMap::new(),
-        problem: None,
-        block_size: None,
-        cache: None,
-        foreign_id: None,
+        ..PoolObserved::default()
     };
     NodeObserved {
         blank_disks: [].into(),
@@ -390,15 +366,8 @@ pub fn online(desired: &DesiredNode) -> BTreeMap<VolumeId, VolumeObserved> {
         health: VolumeHealth::Online,
         size: Bytes(volume.size),
         generation: volume.generation.0,
-        allocated: None,
-        shortfall: None,
-        refused_host: None,
-        integrity: None,
-        attached_revision: None,
-        replica: None,
         paths: vec![path.clone()],
-        rdma_paths: Vec::new(),
-        portals: Vec::new(),
+        ..VolumeObserved::default()
     };
     desired.volumes.iter().map(|volume| (volume.id, seen(volume))).collect()
 }

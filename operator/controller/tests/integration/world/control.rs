@@ -273,14 +273,9 @@ fn daemon_works(held: &mut Held, name: &NodeName) {
                 size: Bytes(volume.size),
                 generation: volume.generation.0,
                 allocated: (!volume.thin).then_some(Bytes(volume.size)),
-                shortfall: None,
-                refused_host: None,
-                integrity: None,
-                replica: None,
                 attached_revision: volume.attached.revision.map(basalt_model::Revision),
                 paths: vec![path.clone()],
-                rdma_paths: Vec::new(),
-                portals: Vec::new(),
+                ..VolumeObserved::default()
             },
         )
     });
@@ -288,14 +283,8 @@ fn daemon_works(held: &mut Held, name: &NodeName) {
         id: Some(PoolId::from_random(9)),
         health: PoolHealth::Online,
         capacity: Bytes(1 << 40),
-        used: Bytes(0),
-        reclaimable: Bytes(0),
         allocation_unit: Bytes(1 << 20),
-        disks: BTreeMap::new(),
-        problem: None,
-        block_size: None,
-        cache: None,
-        foreign_id: None,
+        ..PoolObserved::default()
     };
     // The daemon has carried out every order for the trash.
     let in_trash = desired.trash.iter().map(|order| {

@@ -711,14 +711,8 @@ impl Control {
             id: Some(PoolId::from_random(9)),
             health: PoolHealth::Online,
             capacity: Bytes(POOL_BYTES),
-            used: Bytes(0),
-            reclaimable: Bytes(0),
             allocation_unit: Bytes(1 << 20),
-            disks: BTreeMap::new(),
-            problem: None,
-            block_size: None,
-            cache: None,
-            foreign_id: None,
+            ..PoolObserved::default()
         };
         let socket = |suffix| basalt_model::SocketObserved {
             path: Some(format!("/run/v{suffix}")),
