@@ -202,11 +202,6 @@ impl Load {
             latency: self.latency.snapshot(),
         }
     }
-
-    /// Resets the counters, after a warm-up.
-    pub fn reset_counts(&mut self) {
-        (self.completed, self.failed, self.latency) = (0, 0, LatencyHistogram::default());
-    }
 }
 
 impl LoadReport {
