@@ -138,10 +138,7 @@ impl Job {
 
 impl From<Job> for Call {
     fn from(job: Job) -> Self {
-        match job.store.proxy.is_some() || job.store.identity.is_some() {
-            true => Self::ExtendedJob(Box::new(job)),
-            false => Self::Job(Box::new(job)),
-        }
+        Self::Job(Box::new(job))
     }
 }
 

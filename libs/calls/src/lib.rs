@@ -39,9 +39,9 @@ pub use verdict::Verdict;
 #[non_exhaustive]
 pub enum Call {
     /// Starts a job of the mover, or asks how far it is. Answered by `Answer::Job`.
+    // Release 0.3.0 sends a job with a proxy or an identity under the other name, and accepts both.
+    #[serde(alias = "ExtendedJob")]
     Job(Box<Job>),
-    /// The same, for a job with settings that a daemon before 0.3.0 would ignore. It refuses this name.
-    ExtendedJob(Box<Job>),
     /// Stops the job with this name. Answered by `Answer::Done` once it does nothing any more.
     Cancel(String),
     /// Lists the data of a snapshot. Answered by `Answer::Changes`.

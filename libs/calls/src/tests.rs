@@ -71,15 +71,12 @@ fn credentials_are_trimmed_checked_and_never_shown() {
 
 #[test]
 fn a_job_keeps_its_form_on_the_wire() {
-    let sent =
-        |store| serde_json::to_string(&Call::from(Job::new("a".to_owned(), store, Task::Probe))).unwrap();
-    let plain = config("s3://bucket/a", |_| ()).unwrap();
-    let text = sent(plain.clone());
+    let store = config("s3://bucket/a", proxied).unwrap();
+    let call = Call::from(Job::new("a".to_owned(), store.clone(), Task::Probe));
+    let text = serde_json::to_string(&call).unwrap();
     let start = r#"{"Job":{"name":"a","store":{"url":"s3://bucket/a","endpoint":null,"#;
     assert!(text.starts_with(start) && text.ends_with(r#"},"task":"Probe"}}"#), "{text}");
-    assert!(matches!(serde_json::from_str(&text), Ok(Call::Job(job)) if job.store == plain));
-    let instance = |it: &mut StoreConfig| it.identity = Some(Identity::new(IdentitySource::Instance));
-    for store in [config("s3://bucket", proxied), config("s3://bucket", instance)] {
-        assert!(sent(store.unwrap()).starts_with(r#"{"ExtendedJob":"#));
+    for text in [text.replacen("Job", "ExtendedJob", 1), text] {
+        assert!(matches!(serde_json::from_str(&text), Ok(Call::Job(job)) if job.store == store));
     }
 }

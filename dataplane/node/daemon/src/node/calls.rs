@@ -57,7 +57,7 @@ impl Calls {
 
     async fn dispatch(&self, call: Call) -> Answer {
         match call {
-            Call::Job(job) | Call::ExtendedJob(job) => Answer::Job(Box::new(self.mover.ask(&job).await)),
+            Call::Job(job) => Answer::Job(Box::new(self.mover.ask(&job).await)),
             Call::Cancel(name) => {
                 self.mover.cancel(&name).await;
                 Answer::Done
