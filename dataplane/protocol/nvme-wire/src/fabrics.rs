@@ -267,8 +267,6 @@ pub const FAMILY_IPV4: u8 = 1;
 pub const FAMILY_IPV6: u8 = 2;
 /// Subsystem type: an NVM subsystem.
 pub const SUBSYSTEM_NVM: u8 = 2;
-/// Subsystem type: the current discovery subsystem.
-pub const SUBSYSTEM_DISCOVERY: u8 = 3;
 /// Requirements: secure channel not specified, submission queue flow control may be disabled.
 ///
 /// The nvme-cli of Debian 12 takes "not required" for an offer of TLS, and fails without a key (libnvme,

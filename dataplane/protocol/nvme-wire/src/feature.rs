@@ -73,8 +73,6 @@ pub const CAPABILITY_OF_NAMESPACE: u32 = 1 << 1;
 pub mod event {
     /// Namespace Attribute Notices.
     pub const NAMESPACE_ATTRIBUTE: u32 = 1 << 8;
-    /// Firmware Activation Notices.
-    pub const FIRMWARE_ACTIVATION: u32 = 1 << 9;
     /// Asymmetric Namespace Access Change Notices.
     pub const ANA_CHANGE: u32 = 1 << 11;
     /// Discovery Log Page Change Notification.

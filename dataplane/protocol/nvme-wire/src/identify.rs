@@ -282,8 +282,6 @@ const _: () = {
     assert!(offset_of!(IdentifyNamespace, lbaf) == 128);
 };
 
-/// NSFEAT: thin provisioning.
-pub const NSFEAT_THIN: u8 = 1 << 0;
 /// NSFEAT: the optimal I/O fields (NPWG to NOWS) are meant.
 pub const NSFEAT_OPTIMAL: u8 = 1 << 4;
 /// NMIC: may be attached to two or more controllers.

@@ -11,9 +11,6 @@ pub struct Status(u16);
 const SC_BITS: u16 = 0x00ff;
 const SCT_SHIFT: u16 = 8;
 const SCT_BITS: u16 = 0x0700;
-const CRD_SHIFT: u16 = 11;
-const CRD_BITS: u16 = 0x1800;
-const MORE: u16 = 1 << 13;
 const DNR: u16 = 1 << 14;
 
 const GENERIC: u8 = 0;
@@ -191,16 +188,6 @@ impl Status {
         ((self.0 & SCT_BITS) >> SCT_SHIFT).to_le_bytes()[0]
     }
 
-    /// Command retry delay index (bits 12:11).
-    pub const fn retry_delay(self) -> u8 {
-        ((self.0 & CRD_BITS) >> CRD_SHIFT).to_le_bytes()[0]
-    }
-
-    /// True if the error log has more about this command (bit 13).
-    pub const fn more(self) -> bool {
-        self.0 & MORE != 0
-    }
-
     /// True if the same command would fail again (bit 14).
     pub const fn do_not_retry(self) -> bool {
         self.0 & DNR != 0
@@ -210,12 +197,6 @@ impl Status {
     #[must_use]
     pub const fn dnr(self) -> Self {
         Self(self.0 | DNR)
-    }
-
-    /// Returns the status with More set.
-    #[must_use]
-    pub const fn with_more(self) -> Self {
-        Self(self.0 | MORE)
     }
 
     /// Returns the status without its Do Not Retry, More and retry-delay bits: the part that a caller
@@ -268,7 +249,7 @@ mod tests {
         assert_eq!(Status::INVALID_FIELD.dnr().to_field(), 0x8004);
         assert_eq!(Status::CONNECT_INVALID_HOST.to_field(), (1 << 9) | (0x84 << 1));
         assert_eq!(Status::ANA_INACCESSIBLE.to_field(), (3 << 9) | (2 << 1));
-        assert_eq!(Status::COMPARE_FAILURE.with_more().to_field(), (1 << 14) | (2 << 9) | (0x85 << 1));
+        assert_eq!(Status::COMPARE_FAILURE.to_field(), (2 << 9) | (0x85 << 1));
     }
 
     #[test]

@@ -61,8 +61,6 @@ pub const INITIALIZE_LEN: usize = 128;
 pub const COMMAND_LEN: usize = 72;
 /// Header of every other PDU.
 pub const SHORT_LEN: usize = 24;
-/// Longest header, digest included.
-pub const HEADER_LEN_MAX: usize = INITIALIZE_LEN;
 /// Most bytes of the offending PDU that a termination request repeats (TCP 3.6.2.3).
 pub const TERMINATION_DATA_MAX: usize = 128;
 
