@@ -1,6 +1,5 @@
 //! Blocking calls over a reactor on a thread of its own: for tools and tests.
 
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -187,7 +186,7 @@ fn call<T: Send + 'static, F: Future<Output = T> + 'static>(
 /// Parts of a session that live on the reactor.
 #[derive(Clone)]
 enum Connected {
-    Single { address: SocketAddr, controller: Rc<Controller>, queue: AsyncIoQueue },
+    Single { controller: Rc<Controller>, queue: AsyncIoQueue },
     Paths(AsyncMultipath),
 }
 
@@ -231,10 +230,7 @@ impl Session {
                 return Err(BringupError::Nonsense { step: "Set Features (Number of Queues)" }.into());
             };
             let (facts, queue) = (controller.facts().clone(), queue.into_async(&handle));
-            Ok((
-                Connected::Single { address: options.address, controller: Rc::new(controller), queue },
-                facts,
-            ))
+            Ok((Connected::Single { controller: Rc::new(controller), queue }, facts))
         })
     }
 
@@ -248,33 +244,6 @@ impl Session {
             let (paths, facts) = reach(&handle, options).await?;
             Ok((Connected::Paths(paths.into_async()), facts))
         })
-    }
-
-    /// Replaces the paths of a session from [`Session::connect_paths`].
-    ///
-    /// # Errors
-    /// If the session is of the other kind, or its reactor has ended.
-    pub fn set_paths(&self, addresses: &[SocketAddr]) -> Result<(), BlockingError> {
-        let addresses = addresses.to_vec();
-        self.ask(|_, connected| async move {
-            let Connected::Paths(paths) = connected else {
-                return Err(BlockingError::Unsupported("other paths for a single connection"));
-            };
-            paths.set_paths(&addresses);
-            Ok(())
-        })
-    }
-
-    /// Address that commands go to now.
-    #[must_use]
-    pub fn active(&self) -> Option<SocketAddr> {
-        let asked = self.ask(|_, connected| async move {
-            Ok(match connected {
-                Connected::Single { address, .. } => Some(address),
-                Connected::Paths(paths) => paths.with(|paths| paths.active()),
-            })
-        });
-        asked.ok().flatten()
     }
 
     fn start<F: Future<Output = Result<(Connected, ControllerFacts), BlockingError>> + 'static>(

@@ -59,10 +59,10 @@ fn target() -> Arc<Target> {
 #[test]
 fn sessions_and_loads_use_the_path_that_serves() {
     let (serving, standby) = (target(), target());
-    let ends = [&standby, &serving, &serving].map(serve_more);
+    let ends = [&standby, &serving].map(serve_more);
     let (host, paths) = (&ends[0].1.host, ends.each_ref().map(|(_, options)| options.address));
     standby.set_ana(&host.subsystem, Nsid(1), AnaState::Inaccessible).unwrap();
-    let options = MultipathOptions::new(host.clone(), paths[..2].to_vec());
+    let options = MultipathOptions::new(host.clone(), paths.to_vec());
     for work in [Work::Fill, Work::Check] {
         let work = Load { queues: 2, region: Some(1 << 20), ..Load::new(1, work) };
         let report = load_paths(&options, &work, None, Polling::default(), |_| {}).unwrap();
@@ -70,8 +70,7 @@ fn sessions_and_loads_use_the_path_that_serves() {
     }
     let session = Session::connect_paths(&options).unwrap();
     session.write(1, 0, &[7; 4096]).unwrap();
-    session.set_paths(&paths[2..]).unwrap();
-    assert_eq!((session.read(1, 0, 1).unwrap(), session.active()), (vec![7; 4096], Some(paths[2])));
+    assert_eq!(session.read(1, 0, 1).unwrap(), vec![7; 4096]);
     for target in [&serving, &standby] {
         target.remove_subsystem(&host.subsystem).unwrap();
     }
