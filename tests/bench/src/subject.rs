@@ -18,7 +18,7 @@ use basalt_nvmf_target::{
 use basalt_nvmf_tcp::host::blocking::load;
 use basalt_nvmf_tcp::host::{Load, TcpHostOptions, Work as LoadWork};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetControl, TcpTargetOptions};
-use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn, TransportKind};
+use basalt_nvmf_transport::{HostId, Nqn, TransportKind};
 use basalt_reactor::real::SocketEngine;
 use basalt_reactor::{Polling, ReactorOptions, ReactorThread, Remote, start};
 use serde::Serialize;
@@ -262,12 +262,7 @@ impl Served {
         let reactor = start("target", Some(TARGET_CORE), options, |_| {})?;
         let nqn = Nqn::new(SUBSYSTEM)?;
         let target = Target::new(TargetOptions { io_queues_max: 256, ..TargetOptions::default() });
-        let config = SubsystemConfig {
-            nqn: nqn.clone(),
-            serial: "BSLT0001".to_owned(),
-            model: "Basalt volume".to_owned(),
-            controller_ids: ControllerIdRange::ALL,
-        };
+        let config = SubsystemConfig::new(nqn.clone(), "BSLT0001", "Basalt volume");
         target.add_subsystem(config, AllowedHosts::Any)?;
         let device = Arc::new(RamDevice::new("ram", Uuid::nil(), BlockSize::B4096, REGION)?);
         let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };

@@ -20,7 +20,7 @@ use basalt_nvmf_target::{
 };
 use basalt_nvmf_tcp::host::{IoQueue, TcpHostOptions, connect};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
-use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn};
+use basalt_nvmf_transport::{HostId, Nqn};
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{Reactor, ReactorOptions};
 use uuid::Uuid;
@@ -66,12 +66,7 @@ fn section_mark() {
 
 fn target(subsystem: &Nqn) -> Result<Arc<Target>> {
     let target = Target::new(TargetOptions::default());
-    let config = SubsystemConfig {
-        nqn: subsystem.clone(),
-        serial: "BSLT0001".to_owned(),
-        model: "Basalt volume".to_owned(),
-        controller_ids: ControllerIdRange::ALL,
-    };
+    let config = SubsystemConfig::new(subsystem.clone(), "BSLT0001", "Basalt volume");
     target.add_subsystem(config, AllowedHosts::Any)?;
     let device = RamDevice::new("ram", Uuid::nil(), BlockSize::B4096, DEPTH * BLOCK_BYTES as u64)?;
     let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };

@@ -17,7 +17,7 @@ use basalt_nvme_wire::{Cqe, Fuse, ReadWrite, Sgl, Sqe, Status};
 use basalt_nvmf_target::{
     AllowedHosts, HostRule, NamespaceIdentity, Nsid, Queue, SubsystemConfig, Target, TargetOptions,
 };
-use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn, TransportKind, TransportLimits};
+use basalt_nvmf_transport::{HostId, Nqn, TransportKind, TransportLimits};
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{Reactor, ReactorOptions};
 use uuid::Uuid;
@@ -98,12 +98,7 @@ impl Host {
         let reactor = Reactor::new(Box::new(RealDriver::new().unwrap()), &options);
         let target = Target::new(TargetOptions::default());
         let nqn = Nqn::new(VOLUME).unwrap();
-        let config = SubsystemConfig {
-            nqn: nqn.clone(),
-            serial: "BSLT0001".to_owned(),
-            model: "Basalt volume".to_owned(),
-            controller_ids: ControllerIdRange::ALL,
-        };
+        let config = SubsystemConfig::new(nqn.clone(), "BSLT0001", "Basalt volume");
         target.add_subsystem(config, allowed).unwrap();
         let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };
         let ram = RamDevice::new("ram", Uuid::nil(), BlockSize::B512, 1 << 20).unwrap();

@@ -21,7 +21,7 @@ use basalt_nvme_wire::{ReadWrite, Sgl, Sqe, Status};
 use basalt_nvmf_target::{
     AllowedHosts, NamespaceIdentity, Nsid, Queue, Step, SubsystemConfig, Target, TargetOptions,
 };
-use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportKind, TransportLimits};
+use basalt_nvmf_transport::{Nqn, TransportKind, TransportLimits};
 use uuid::Uuid;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U32;
@@ -79,12 +79,7 @@ fn measure(queue: &mut Queue) -> f64 {
 fn main() {
     let target = Target::new(TargetOptions::default());
     let nqn = Nqn::new(SUBSYSTEM).unwrap();
-    let config = SubsystemConfig {
-        nqn: nqn.clone(),
-        serial: "BSLT0001".to_owned(),
-        model: "Basalt".to_owned(),
-        controller_ids: ControllerIdRange::ALL,
-    };
+    let config = SubsystemConfig::new(nqn.clone(), "BSLT0001", "Basalt");
     target.add_subsystem(config, AllowedHosts::Any).unwrap();
     let device = RamDevice::new("ram", Uuid::nil(), BlockSize::B512, 1 << 20).unwrap();
     let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };

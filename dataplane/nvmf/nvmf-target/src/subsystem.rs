@@ -48,6 +48,15 @@ pub struct SubsystemConfig {
     pub controller_ids: ControllerIdRange,
 }
 
+impl SubsystemConfig {
+    /// Properties of a subsystem that one node serves, with all controller identifiers.
+    #[must_use]
+    pub fn new(nqn: Nqn, serial: &str, model: &str) -> Self {
+        let (serial, model) = (serial.to_owned(), model.to_owned());
+        Self { nqn, serial, model, controller_ids: ControllerIdRange::ALL }
+    }
+}
+
 /// Reason why a subsystem did not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SubsystemError {
@@ -496,12 +505,7 @@ mod tests {
     #[test]
     fn a_removed_subsystem_admits_no_host() {
         let nqn = |name: &str| Nqn::new(&format!("nqn.2026-01.io.basalt:{name}")).unwrap();
-        let config = SubsystemConfig {
-            nqn: nqn("volume"),
-            serial: String::new(),
-            model: String::new(),
-            controller_ids: ControllerIdRange::ALL,
-        };
+        let config = SubsystemConfig::new(nqn("volume"), "", "");
         let subsystem = Subsystem::new(config, AllowedHosts::Any, 0);
         let host =
             HostIdentity { nqn: nqn("host"), id: HostId([1; 16]), authentication: Authentication::Claimed };

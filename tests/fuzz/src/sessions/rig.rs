@@ -12,7 +12,7 @@ use basalt_nvmf_host::HostOptions;
 use basalt_nvmf_target::{ListenerAddress, NamespaceIdentity, Nsid, SubsystemConfig, Target, TargetOptions};
 use basalt_nvmf_tcp::host::TcpHostOptions;
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
-use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn};
+use basalt_nvmf_transport::{HostId, Nqn};
 use basalt_reactor::sim::{World, WorldOptions};
 use basalt_reactor::{Handle, Progress, Reactor, ReactorOptions};
 use uuid::Uuid;
@@ -60,12 +60,7 @@ fn device(delay_us: u64) -> Arc<dyn BlockDevice> {
 }
 
 fn serve(target: &Target, subsystem: &str, host: &str, number: u8) {
-    let config = SubsystemConfig {
-        nqn: nqn(subsystem),
-        serial: format!("BSLT000{number}"),
-        model: "Basalt volume".to_owned(),
-        controller_ids: ControllerIdRange::ALL,
-    };
+    let config = SubsystemConfig::new(nqn(subsystem), &format!("BSLT000{number}"), "Basalt volume");
     let added = target.add_subsystem(config, [nqn(host)].into_iter().collect());
     assert!(added.is_ok(), "{added:?}");
     let identity = NamespaceIdentity { uuid: [number; 16], nguid: [number; 16] };

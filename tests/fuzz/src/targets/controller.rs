@@ -14,7 +14,7 @@ use basalt_nvmf_target::{
     AllowedHosts, NamespaceIdentity, Nsid, Queue, ReservationState, ReservationStore, Saved, Step,
     StoreError, SubsystemConfig, Target, TargetOptions,
 };
-use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportKind, TransportLimits};
+use basalt_nvmf_transport::{Nqn, TransportKind, TransportLimits};
 use uuid::Uuid;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -126,12 +126,7 @@ impl Session {
         let store = Arc::new(Store { late, ..Store::default() });
         target.keep_reservations(Arc::<Store>::clone(&store));
         let nqn = Nqn::new(SUBSYSTEM).ok()?;
-        let config = SubsystemConfig {
-            nqn: nqn.clone(),
-            serial: "BSLT0001".to_owned(),
-            model: "Basalt volume".to_owned(),
-            controller_ids: ControllerIdRange::ALL,
-        };
+        let config = SubsystemConfig::new(nqn.clone(), "BSLT0001", "Basalt volume");
         target.add_subsystem(config, AllowedHosts::Any).ok()?;
         let mut session = Self {
             queues: [0, 1].map(|_| Queue::new(Arc::clone(&target), LIMITS)),

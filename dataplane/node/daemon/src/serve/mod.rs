@@ -26,7 +26,7 @@ use std::time::Duration;
 use anyhow::Context;
 use basalt_nvmf_rdma::RdmaMeter;
 use basalt_nvmf_target::{AllowedHosts, Hosts, ReservationStore, SubsystemConfig, Target};
-use basalt_nvmf_transport::{ControllerIdRange, Endpoint, Nqn, TransportKind};
+use basalt_nvmf_transport::{Endpoint, Nqn, TransportKind};
 use basalt_reactor::real::SocketEngine;
 use basalt_reactor::{ReactorOptions, Remote};
 use basalt_telemetry::{Exporter, ExporterConfig, Readiness};
@@ -391,12 +391,7 @@ fn announce(bound: &[Endpoint], asked: &[Endpoint], portals: &[SocketAddr]) -> a
 fn nvme_target(options: &Options, opener: &Disks, allowed: AllowedHosts) -> anyhow::Result<Arc<Target>> {
     let target = reactors::target();
     if let Some(nqn) = &options.nqn {
-        let config = SubsystemConfig {
-            nqn: nqn.clone(),
-            serial: disks::serial(nqn.as_str()),
-            model: disks::MODEL.to_owned(),
-            controller_ids: ControllerIdRange::ALL,
-        };
+        let config = SubsystemConfig::new(nqn.clone(), &disks::serial(nqn.as_str()), disks::MODEL);
         target.add_subsystem(config, AllowedHosts::default())?;
         target.set_hosts(nqn, Hosts { write_through: options.writes_through(), ..allowed.into() })?;
     }

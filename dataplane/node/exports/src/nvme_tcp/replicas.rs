@@ -10,7 +10,7 @@ use basalt_clock::planted;
 use basalt_device_nvmf::{LinkSecret, replica_nqn};
 use basalt_ids::VolumeId;
 use basalt_nvmf_target::{AllowedHosts, HostRule, Hosts, SubsystemConfig, Target, TargetError};
-use basalt_nvmf_transport::{ControllerIdRange, Nqn};
+use basalt_nvmf_transport::Nqn;
 use basalt_reactor::{Handle, Task};
 
 use super::calls::{CallQueue, Responders};
@@ -53,12 +53,7 @@ impl Replicas {
             return if known.secret == secret { Ok(()) } else { self.rekey(known, secret) };
         }
         self.withdraw(export.volume);
-        let config = SubsystemConfig {
-            nqn: nqn.clone(),
-            serial: export.replica.to_string(),
-            model: MODEL.to_owned(),
-            controller_ids: ControllerIdRange::ALL,
-        };
+        let config = SubsystemConfig::new(nqn.clone(), &export.replica.to_string(), MODEL);
         let calls = CallQueue::start(
             &self.handle,
             Rc::clone(&export.responder),

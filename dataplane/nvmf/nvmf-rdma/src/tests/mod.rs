@@ -21,7 +21,7 @@ use basalt_nvmf_target::{
     TargetOptions,
 };
 use basalt_nvmf_tcp::host::{AsyncIoQueue, Controller, TcpHostOptions, connect};
-use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn};
+use basalt_nvmf_transport::{HostId, Nqn};
 use basalt_reactor::sim::{Chance, NodeId, World, WorldOptions};
 use basalt_reactor::{Handle, Progress, Reactor, ReactorOptions};
 
@@ -92,12 +92,7 @@ impl Scene {
         };
         let device = Arc::new(UringDevice::open(&first, "/disk".as_ref(), &disk).unwrap());
         let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };
-        let config = SubsystemConfig {
-            nqn,
-            serial: "1".into(),
-            model: "test".into(),
-            controller_ids: ControllerIdRange::ALL,
-        };
+        let config = SubsystemConfig::new(nqn, "1", "test");
         let target = Target::new(TargetOptions::default());
         target
             .add_subsystem_with(

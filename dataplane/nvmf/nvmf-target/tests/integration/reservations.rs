@@ -21,7 +21,7 @@ use basalt_nvmf_target::{
     AllowedHosts, ImageError, NamespaceIdentity, Nsid, Queue, Reply, ReservationState, ReservationStore,
     Saved, Step, StoreError, SubsystemConfig, SubsystemError, Target, TargetError, TargetOptions,
 };
-use basalt_nvmf_transport::{ControllerIdRange, Nqn, TransportKind, TransportLimits};
+use basalt_nvmf_transport::{Nqn, TransportKind, TransportLimits};
 use uuid::Uuid;
 use zerocopy::little_endian::U32;
 use zerocopy::{FromBytes, IntoBytes};
@@ -97,12 +97,7 @@ impl Store {
 fn try_target(store: Option<Arc<Store>>) -> Result<Arc<Target>, TargetError> {
     let target = Target::new(TargetOptions::default());
     let nqn = Nqn::new(SUBSYSTEM).unwrap();
-    let config = SubsystemConfig {
-        nqn: nqn.clone(),
-        serial: "BSLT0001".to_owned(),
-        model: "Basalt volume".to_owned(),
-        controller_ids: ControllerIdRange::ALL,
-    };
+    let config = SubsystemConfig::new(nqn.clone(), "BSLT0001", "Basalt volume");
     target.add_subsystem(config, AllowedHosts::Any)?;
     if let Some(store) = store {
         target.keep_reservations(store);

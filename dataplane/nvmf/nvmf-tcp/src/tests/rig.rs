@@ -14,7 +14,7 @@ use basalt_nvmf_host::{Bringup, Command, ControllerFacts, HostOptions, Next, Out
 use basalt_nvmf_target::{
     AllowedHosts, NamespaceIdentity, Nsid, Queue, SubsystemConfig, Target, TargetOptions,
 };
-use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn, QueueId};
+use basalt_nvmf_transport::{HostId, Nqn, QueueId};
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{Handle, Reactor, ReactorOptions};
 use basalt_stream::ReceiveMemory;
@@ -64,12 +64,7 @@ impl Rig {
         let reactor = Reactor::new(Box::new(RealDriver::new().unwrap()), reactor);
         let target = Target::new(TargetOptions::default());
         let nqn = Nqn::new(SUBSYSTEM).unwrap();
-        let config = SubsystemConfig {
-            nqn: nqn.clone(),
-            serial: "BSLT0001".to_owned(),
-            model: "Basalt volume".to_owned(),
-            controller_ids: ControllerIdRange::ALL,
-        };
+        let config = SubsystemConfig::new(nqn.clone(), "BSLT0001", "Basalt volume");
         target.add_subsystem(config, AllowedHosts::Any).unwrap();
         let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };
         let handle = reactor.handle();

@@ -20,7 +20,7 @@ use basalt_nvmf_target::{
 use basalt_nvmf_tcp::host::blocking::{BlockingError, Session, discover, load, load_paths};
 use basalt_nvmf_tcp::host::{Load, LoadFailure, MultipathOptions, TcpHostOptions, Work};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
-use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn};
+use basalt_nvmf_transport::{HostId, Nqn};
 use basalt_reactor::{Polling, ReactorOptions, ReactorThread, start};
 use uuid::Uuid;
 
@@ -42,12 +42,7 @@ fn serve_more(target: &Arc<Target>) -> (ReactorThread, TcpHostOptions) {
 fn target() -> Arc<Target> {
     let nqn = Nqn::new("nqn.2026-01.io.basalt:volume").unwrap();
     let target = Target::new(TargetOptions::default());
-    let config = SubsystemConfig {
-        nqn: nqn.clone(),
-        serial: "BSLT0001".to_owned(),
-        model: "Basalt volume".to_owned(),
-        controller_ids: ControllerIdRange::ALL,
-    };
+    let config = SubsystemConfig::new(nqn.clone(), "BSLT0001", "Basalt volume");
     target.add_subsystem(config, AllowedHosts::Any).unwrap();
     let device: Arc<dyn BlockDevice> =
         Arc::new(RamDevice::new("ram", Uuid::nil(), BlockSize::B4096, 8 << 20).unwrap());

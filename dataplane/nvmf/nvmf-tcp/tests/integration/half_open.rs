@@ -20,7 +20,7 @@ use basalt_nvmf_target::{
 };
 use basalt_nvmf_tcp::host::{TcpHostOptions, connect};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
-use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn};
+use basalt_nvmf_transport::{HostId, Nqn};
 use basalt_reactor::sim::{World, WorldOptions};
 use basalt_reactor::{Handle, Progress, Reactor, ReactorOptions, Sent, Socket};
 use uuid::Uuid;
@@ -68,12 +68,7 @@ impl Machines {
 pub(crate) fn target() -> Arc<Target> {
     let nqn = Nqn::new(SUBSYSTEM).unwrap();
     let target = Target::new(TargetOptions::default());
-    let config = SubsystemConfig {
-        nqn: nqn.clone(),
-        serial: "BSLT0001".to_owned(),
-        model: "Basalt volume".to_owned(),
-        controller_ids: ControllerIdRange::ALL,
-    };
+    let config = SubsystemConfig::new(nqn.clone(), "BSLT0001", "Basalt volume");
     target.add_subsystem(config, AllowedHosts::Any).unwrap();
     let device = RamDevice::new("ram", Uuid::nil(), BlockSize::B512, 1 << 20).unwrap();
     let identity = NamespaceIdentity { uuid: [1; 16], nguid: [1; 16] };

@@ -16,7 +16,7 @@ use basalt_nvmf_target::{
 };
 use basalt_nvmf_tcp::host::{Controller, IoQueue, Refused, TcpHostOptions, connect};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
-use basalt_nvmf_transport::{ControllerIdRange, HostId, Nqn};
+use basalt_nvmf_transport::{HostId, Nqn};
 use basalt_reactor::real::RealDriver;
 use basalt_reactor::{Handle, Reactor, ReactorOptions};
 use basalt_wait::Timeout;
@@ -49,12 +49,7 @@ impl World {
     pub(crate) fn new(digests: Digests) -> Self {
         let reactor = Reactor::new(Box::new(RealDriver::new().unwrap()), &ReactorOptions::default());
         let target = Target::new(TargetOptions::default());
-        let config = SubsystemConfig {
-            nqn: nqn(SUBSYSTEM),
-            serial: "BSLT0001".to_owned(),
-            model: "Basalt volume".to_owned(),
-            controller_ids: ControllerIdRange::ALL,
-        };
+        let config = SubsystemConfig::new(nqn(SUBSYSTEM), "BSLT0001", "Basalt volume");
         target.add_subsystem(config, AllowedHosts::Any).unwrap();
         target.add_namespace(&nqn(SUBSYSTEM), Nsid(1), identity(1), ram(BYTES), AnaState::Optimized).unwrap();
         let served = TcpTarget::start(&reactor.handle(), Arc::clone(&target), TcpTargetOptions::default());
