@@ -20,7 +20,7 @@ use uuid::Uuid;
 use crate::bars::Bar;
 use crate::exchange::pin;
 use crate::outside::field;
-use crate::ratio::{Ratio, median};
+use crate::ratio::{Ratio, in_pairs, median};
 use crate::subject::{LOAD_CORE, REGION};
 
 /// Device that is measured. Its bar is the ratio of its IOPS to those of the other program.
@@ -65,17 +65,12 @@ impl Run<'_> {
 
     /// Measures in pairs of runs.
     pub(crate) fn measure(&self, pairs: u32) -> Result<Row> {
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-        for pair in 0..pairs {
-            for own in if pair % 2 == 0 { [true, false] } else { [false, true] } {
-                match own {
-                    true => ours.push(self.ours()?),
-                    false if self.device == Device::File => theirs.push(self.fio()?),
-                    false => theirs.push(self.other()?),
-                }
-            }
-        }
-        let both: Vec<_> = ours.iter().copied().zip(theirs.iter().copied()).collect();
+        let both = in_pairs(pairs, |_, side| match (side, self.device) {
+            (0, _) => self.ours(),
+            (_, Device::File) => self.fio(),
+            _ => self.other(),
+        })?;
+        let (ours, theirs): (Vec<_>, Vec<_>) = both.iter().copied().unzip();
         let bar = match self.device {
             Device::Null => 0.7,
             Device::Ram => 1.5,

@@ -28,6 +28,7 @@ mod ratio;
 mod rdma;
 mod rehome;
 mod replication;
+mod rows;
 mod settings;
 mod spdk;
 mod subject;
@@ -206,7 +207,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         Some(Other::Memory { queue_pairs }) => return memory(arguments, *queue_pairs),
         Some(Other::Engines) => return engines::run(arguments, duration),
         Some(Other::Limits) => return limits::run(arguments),
-        Some(Other::Settings) => return settings(arguments, duration),
+        Some(Other::Settings) => return settings::run(arguments, duration),
         Some(Other::Vhost(programs)) => return vhost::run(programs, pairs, duration, only, json),
         Some(Other::Iscsi(programs)) => return iscsi::run(programs, pairs, duration, only, json),
         Some(Other::VfioUser(programs)) => return vfio_user::run(programs, pairs, duration, only, json),
@@ -229,20 +230,9 @@ fn run(arguments: &Arguments) -> Result<()> {
         None => {}
     }
     let other = other(arguments)?.map(|(subject, other)| (subject, other.pause));
-    let mut rows = Vec::new();
-    for work in Work::ALL.iter().filter(|work| work.name().contains(&arguments.only)) {
-        eprintln!("{} x {} s each: {}", arguments.pairs, duration.as_secs_f64(), work.name());
-        let row = measure(work, other.as_ref(), arguments.pairs, duration)?;
-        if !arguments.json {
-            table::print_row(&row, rows.is_empty());
-        }
-        rows.push(row);
-    }
-    ensure!(!rows.is_empty(), "no row has {:?} in its name", arguments.only);
-    if arguments.json {
-        println!("{}", serde_json::to_string_pretty(&rows)?);
-    }
-    Ok(())
+    let works = Work::ALL.iter().map(|work| (work.name(), work));
+    let row = |work| measure(work, other.as_ref(), pairs, duration);
+    rows::measure(arguments, duration, works, row, table::print_row)
 }
 
 /// Other target, if one is named, with its working set written.
@@ -257,21 +247,9 @@ fn other(arguments: &Arguments) -> Result<Option<(Subject, outside::Other)>> {
 
 fn outside(arguments: &Arguments, generator: &Path, duration: Duration) -> Result<()> {
     let (_, other) = other(arguments)?.context("name the other target with --vs and --vs-nqn")?;
-    let mut rows = Vec::new();
-    let works = Work::ALL.iter().filter(|work| !work.has_digests() && work.name().contains(&arguments.only));
-    for work in works {
-        eprintln!("{} x {} s each: {}", arguments.pairs, duration.as_secs_f64(), work.name());
-        let row = outside::measure(generator, &other, work, arguments.pairs, duration)?;
-        if !arguments.json {
-            outside::print_row(&row, rows.is_empty());
-        }
-        rows.push(row);
-    }
-    ensure!(!rows.is_empty(), "no row has {:?} in its name", arguments.only);
-    if arguments.json {
-        println!("{}", serde_json::to_string_pretty(&rows)?);
-    }
-    Ok(())
+    let works = Work::ALL.iter().filter(|work| !work.has_digests()).map(|work| (work.name(), work));
+    let row = |work| outside::measure(generator, &other, work, arguments.pairs, duration);
+    rows::measure(arguments, duration, works, row, outside::print_row)
 }
 
 fn local(arguments: &Arguments, peer: Option<&Path>, file: Option<&Path>, duration: Duration) -> Result<()> {
@@ -280,47 +258,14 @@ fn local(arguments: &Arguments, peer: Option<&Path>, file: Option<&Path>, durati
     let runs = devices.into_iter().filter_map(|(device, path)| Some((device, path?)));
     let runs = runs
         .flat_map(|(device, path)| [true, false].map(|reads| local::Run { device, reads, path, duration }));
-    let mut rows = Vec::new();
-    for run in runs.filter(|run| run.name().contains(&arguments.only)) {
-        eprintln!("{} x {} s each: {}", arguments.pairs, duration.as_secs_f64(), run.name());
-        let row = run.measure(arguments.pairs)?;
-        if !arguments.json {
-            local::print_row(&row, rows.is_empty());
-        }
-        rows.push(row);
-    }
-    ensure!(!rows.is_empty(), "no row has {:?} in its name", arguments.only);
-    if arguments.json {
-        println!("{}", serde_json::to_string_pretty(&rows)?);
-    }
-    Ok(())
+    let runs = runs.map(|run| (run.name(), run));
+    rows::measure(arguments, duration, runs, |run| run.measure(arguments.pairs), local::print_row)
 }
 
 fn half_open(arguments: &Arguments, connections: usize, duration: Duration) -> Result<()> {
-    let mut rows = Vec::new();
-    for work in Work::ALL[..2].iter().filter(|work| work.name().contains(&arguments.only)) {
-        eprintln!("{} x {} s each: {}", arguments.pairs, duration.as_secs_f64(), work.name());
-        let row = peers::measure(work, connections, arguments.pairs, duration)?;
-        if !arguments.json {
-            peers::print_row(&row, rows.is_empty());
-        }
-        rows.push(row);
-    }
-    if arguments.json {
-        println!("{}", serde_json::to_string_pretty(&rows)?);
-    }
-    Ok(())
-}
-
-fn settings(arguments: &Arguments, duration: Duration) -> Result<()> {
-    let rows = settings::measure(&arguments.only, arguments.pairs, duration)?;
-    ensure!(!rows.is_empty(), "no setting has {:?} in its name", arguments.only);
-    if arguments.json {
-        println!("{}", serde_json::to_string_pretty(&rows)?);
-    } else {
-        settings::print(&rows);
-    }
-    Ok(())
+    let works = Work::ALL.iter().take(2).map(|work| (work.name(), work));
+    let row = |work| peers::measure(work, connections, arguments.pairs, duration);
+    rows::measure(arguments, duration, works, row, peers::print_row)
 }
 
 fn memory(arguments: &Arguments, queue_pairs: usize) -> Result<()> {

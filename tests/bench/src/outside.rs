@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use basalt_nvmf_transport::Nqn;
 use serde::Serialize;
 
 use crate::bars::Bar;
+use crate::local::output;
 use crate::paused::Paused;
-use crate::ratio::Ratio;
+use crate::ratio::{Ratio, in_pairs};
 use crate::subject::{Figures, SUBSYSTEM, Served, Work};
 use crate::table::{bars_to_other, medians};
 
@@ -51,16 +52,9 @@ impl Generator {
         let seconds = duration.as_secs() + u64::from(duration.subsec_nanos() > 0);
         let depth = u64::from(work.depth) * u64::from(work.queues);
         let numbers = [u64::from(work.bytes), depth, u64::from(work.queues), seconds];
-        let output = Command::new(&self.0)
-            .arg(kind)
-            .args(numbers.map(|number| number.to_string()))
-            .env("PORT", address.port().to_string())
-            .env("NQN", subsystem)
-            .output()
-            .with_context(|| format!("cannot run {}", self.0.display()))?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "the generator failed: {}", complaint.trim());
+        let mut command = Command::new(&self.0);
+        command.arg(kind).args(numbers.map(|number| number.to_string()));
+        let said = output(command.env("PORT", address.port().to_string()).env("NQN", subsystem))?;
         let per_second = field(&said, "IOPS")?;
         let mib_per_second = per_second * f64::from(work.bytes) / f64::from(1 << 20);
         Ok(Figures { per_second, mib_per_second, mean_us: field(&said, "mean_us")?, ..Figures::default() })
@@ -84,21 +78,20 @@ pub(crate) fn measure(
     duration: Duration,
 ) -> Result<Row> {
     let generator = Generator(generator.to_owned());
-    let (mut ours, mut theirs, mut pair) = (Vec::new(), Vec::new(), Vec::new());
-    for round in 0..pairs {
-        for own in if round % 2 == 0 { [true, false] } else { [false, true] } {
-            if own {
-                let served = Served::start()?;
-                ours.push(generator.run(served.address(), SUBSYSTEM, work, duration)?);
-                if work.is_deep() {
-                    pair.push(served.subject().run(work, duration)?);
-                }
-            } else {
-                let _turn = other.pause.as_ref().map(Paused::turn).transpose()?;
-                theirs.push(generator.run(other.address, other.subsystem.as_str(), work, duration)?);
-            }
+    let mut pair = Vec::new();
+    let runs = in_pairs(pairs, |_, side| {
+        if side == 1 {
+            let _turn = other.pause.as_ref().map(Paused::turn).transpose()?;
+            return generator.run(other.address, other.subsystem.as_str(), work, duration);
         }
-    }
+        let served = Served::start()?;
+        let figures = generator.run(served.address(), SUBSYSTEM, work, duration)?;
+        if work.is_deep() {
+            pair.push(served.subject().run(work, duration)?);
+        }
+        Ok(figures)
+    })?;
+    let (ours, theirs): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
     let mut bars = bars_to_other(work, &ours, &theirs);
     let both: Vec<_> = pair.iter().zip(&theirs).map(|(a, b)| (a.per_second, b.per_second)).collect();
     bars.extend(Ratio::of(&both).map(|ratio| Bar::at_least("pair to pair", ratio, PAIR_BAR)));

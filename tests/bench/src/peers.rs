@@ -14,7 +14,7 @@ use basalt_nvmf_transport::{HostId, Nqn};
 use basalt_reactor::{ReactorOptions, start};
 use serde::Serialize;
 
-use crate::ratio::{Ratio, median};
+use crate::ratio::{Ratio, in_pairs, median};
 use crate::subject::{HOST, SUBSYSTEM, Served, Subject, Work};
 
 /// Bar for the growth of the busy time per command.
@@ -52,23 +52,19 @@ pub(crate) fn measure(work: &Work, count: usize, pairs: u32, duration: Duration)
     // The connections must last for the whole run.
     let served = Served::patient()?;
     let subject = served.subject();
-    let (mut without, mut with) = (Vec::new(), Vec::new());
-    for pair in 0..pairs {
-        for busy in if pair % 2 == 0 { [false, true] } else { [true, false] } {
-            if busy {
-                let streams = half_open(served.address(), count)?;
-                settle(&served, |now| now >= count)
-                    .context("the target does not take the half-open connections")?;
-                with.push(subject.run(work, duration)?.busy_ns);
-                ensure!(served.connections()? >= count, "the target closed half-open connections early");
-                drop(streams);
-                settle(&served, |now| now == 0).context("the target keeps connections that are closed")?;
-            } else {
-                without.push(subject.run(work, duration)?.busy_ns);
-            }
+    let pairs = in_pairs(pairs, |_, side| {
+        if side == 1 {
+            return Ok(subject.run(work, duration)?.busy_ns);
         }
-    }
-    let pairs: Vec<(f64, f64)> = with.iter().copied().zip(without.iter().copied()).collect();
+        let streams = half_open(served.address(), count)?;
+        settle(&served, |now| now >= count).context("the target does not take the half-open connections")?;
+        let busy_ns = subject.run(work, duration)?.busy_ns;
+        ensure!(served.connections()? >= count, "the target closed half-open connections early");
+        drop(streams);
+        settle(&served, |now| now == 0).context("the target keeps connections that are closed")?;
+        Ok(busy_ns)
+    })?;
+    let (with, without): (Vec<_>, Vec<_>) = pairs.iter().copied().unzip();
     Ok(Row {
         name: work.name(),
         half_open: count,

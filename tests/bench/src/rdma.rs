@@ -7,10 +7,10 @@ use anyhow::{Context, Result, ensure};
 use basalt_nvmf_transport::Nqn;
 use serde::Serialize;
 
-use crate::Arguments;
-use crate::ratio::Ratio;
+use crate::ratio::{Ratio, in_pairs};
 use crate::subject::{Figures, Served, Subject, Work};
 use crate::table::{medians, pairs};
+use crate::{Arguments, rows};
 
 /// Result of one kind of load.
 #[derive(Debug, Serialize)]
@@ -40,35 +40,23 @@ pub(crate) fn run(arguments: &Arguments, duration: Duration) -> Result<()> {
         (served.subject(), served.listen_by_rdma(SocketAddr::new(ip, 0))?)
     };
     let subjects = [tcp.over(transport, address), tcp];
-    let mut rows = Vec::new();
-    for work in Work::ALL.iter().filter(|work| !work.has_digests() && work.name().contains(&arguments.only)) {
-        eprintln!("{} x {} s each: {}", arguments.pairs, duration.as_secs_f64(), work.name());
-        rows.push(measure(&subjects, work, arguments.pairs, duration)?);
-    }
-    ensure!(!rows.is_empty(), "no row has {:?} in its name", arguments.only);
-    if arguments.json {
-        println!("{}", serde_json::to_string_pretty(&rows)?);
-    } else {
-        print(&rows);
-    }
-    Ok(())
+    let works = Work::ALL.iter().filter(|work| !work.has_digests()).map(|work| (work.name(), work));
+    let row = |work| measure(&subjects, work, arguments.pairs, duration);
+    rows::measure(arguments, duration, works, row, print_row)
 }
 
 fn measure(subjects: &[Subject; 2], work: &Work, count: u32, duration: Duration) -> Result<Row> {
-    let mut runs: [Vec<Figures>; 2] = Default::default();
-    for side in (0..count).flat_map(|pair| if pair % 2 == 0 { [0, 1] } else { [1, 0] }) {
-        runs[side].push(subjects[side].run(work, duration)?);
-    }
-    let [rdma, tcp] = &runs;
-    let ratio = Ratio::of(&pairs(rdma, tcp, |run| run.per_second)).context("no pair was measured")?;
-    Ok(Row { name: work.name(), rdma: medians(rdma), tcp: medians(tcp), ratio })
+    let runs = in_pairs(count, |_, side| subjects[side].run(work, duration))?;
+    let (rdma, tcp): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
+    let ratio = Ratio::of(&pairs(&rdma, &tcp, |run| run.per_second)).context("no pair was measured")?;
+    Ok(Row { name: work.name(), rdma: medians(&rdma), tcp: medians(&tcp), ratio })
 }
 
-fn print(rows: &[Row]) {
+fn print_row(row: &Row, first: bool) {
     let heading = |name| format!("{name:>10} {:>8} {:>8}", "mean us", "p99");
     let side = |run: &Figures| format!("{:>10.0} {:>8.1} {:>8.1}", run.per_second, run.mean_us, run.p99_us);
-    println!("{:24} {} {}   IOPS ratio [95 %]", "", heading("RDMA IOPS"), heading("TCP IOPS"));
-    for Row { name, rdma, tcp, ratio: Ratio { median, low, high } } in rows {
-        println!("{name:24} {} {}   {median:.2} [{low:.2}, {high:.2}]", side(rdma), side(tcp));
+    if first {
+        println!("{:24} {} {}   IOPS ratio [95 %]", "", heading("RDMA IOPS"), heading("TCP IOPS"));
     }
+    println!("{:24} {} {}   {}", row.name, side(&row.rdma), side(&row.tcp), row.ratio);
 }

@@ -6,8 +6,9 @@ use anyhow::Result;
 use serde::Serialize;
 
 use crate::bars::Bar;
-use crate::ratio::{Ratio, median};
+use crate::ratio::{Ratio, in_pairs, median};
 use crate::subject::{Figures, Served, Work};
+use crate::{Arguments, rows};
 
 /// Setting, with a bar for its cost.
 #[derive(Debug, Clone, Copy)]
@@ -74,43 +75,35 @@ impl Setting {
     }
 }
 
-/// Measures all settings under the loads that their bars name, in `pairs` of runs.
-pub(crate) fn measure(only: &str, pairs: u32, duration: Duration) -> Result<Vec<Row>> {
-    let mut rows = Vec::new();
-    for setting in Setting::ALL {
-        for (with, without) in setting.works() {
+/// Measures all settings under the loads that their bars name.
+pub(crate) fn run(arguments: &Arguments, duration: Duration) -> Result<()> {
+    let cases = Setting::ALL.into_iter().flat_map(|setting| {
+        setting.works().map(move |(with, without)| {
             let name = format!("{}, {}", setting.name(), without.name());
-            if !name.contains(only) {
-                continue;
-            }
-            eprintln!("{pairs} x {} s each: {name}", duration.as_secs_f64());
-            // One target at a time: one that never sleeps takes the core from the other.
-            let run = |set: bool| -> Result<Figures> {
-                let target = match setting {
-                    Setting::Adaptive if set => Served::adaptive()?,
-                    Setting::Adaptive | Setting::Digests => Served::start()?,
-                };
-                target.subject().run(if set { &with } else { &without }, duration)
+            (name.clone(), (name, setting, [with, without]))
+        })
+    });
+    let row = |(name, setting, works): (String, Setting, [Work; 2])| -> Result<Row> {
+        // One target at a time: one that never sleeps takes the core from the other.
+        let pairs = in_pairs(arguments.pairs, |_, side| {
+            let target = match setting {
+                Setting::Adaptive if side == 0 => Served::adaptive()?,
+                Setting::Adaptive | Setting::Digests => Served::start()?,
             };
-            let (mut runs_with, mut runs_without) = (Vec::new(), Vec::new());
-            for pair in 0..pairs {
-                for set in if pair % 2 == 0 { [true, false] } else { [false, true] } {
-                    let runs = if set { &mut runs_with } else { &mut runs_without };
-                    runs.push(run(set)?);
-                }
-            }
-            rows.push(setting.judge(name, &runs_with, &runs_without));
-        }
-    }
-    Ok(rows)
+            target.subject().run(&works[side], duration)
+        })?;
+        let (with, without): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
+        Ok(setting.judge(name, &with, &without))
+    };
+    rows::measure(arguments, duration, cases, row, print_row)
 }
 
-pub(crate) fn print(rows: &[Row]) {
-    println!("{:36} {:>12} {:>12} {:>12}", "setting, work", "", "with", "without");
-    for row in rows {
-        let Some(bar) = &row.bar else { continue };
-        println!("{:36} {:>12} {:>12.1} {:>12.1}   {bar}", row.name, row.unit, row.with, row.without);
+fn print_row(row: &Row, first: bool) {
+    if first {
+        println!("{:36} {:>12} {:>12} {:>12}", "setting, work", "", "with", "without");
     }
+    let Some(bar) = &row.bar else { return };
+    println!("{:36} {:>12} {:>12.1} {:>12.1}   {bar}", row.name, row.unit, row.with, row.without);
 }
 
 #[cfg(test)]
