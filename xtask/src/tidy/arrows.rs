@@ -148,7 +148,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
     ),
     (
         "nvmf-engine",
-        &["bdev", "clock", "dma", "ids", "nvme-wire", "nvmf-target", "nvmf-transport", "reactor", "stream"],
+        &["bdev", "clock", "dma", "nvme-wire", "nvmf-target", "nvmf-transport", "reactor", "stream"],
     ),
     (
         "nvmf-rdma",
