@@ -87,7 +87,7 @@ def test_a_pod_without_a_reason_wipes_nothing(monkeypatch):
 )
 def test_a_disk_under_vfio_is_identified_by_the_fields_of_a_refusal(monkeypatch, output, ids):
     monkeypatch.setattr(standalone_drain, "examine", lambda _: {"content": "unknown"})
-    monkeypatch.setattr(standalone_drain, "attempt", lambda *_: Mock(stdout=output))
+    monkeypatch.setattr(standalone_drain, "attempt", lambda *_: Mock(stdout=output, stderr=""))
     assert standalone_drain.pool_on("serial:S1") == ids
 
 

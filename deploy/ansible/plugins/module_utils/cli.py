@@ -12,6 +12,8 @@ from typing import Any
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.common.process import get_bin_path
 
+from . import release_0_3
+
 Json = dict[str, Any]
 
 CONNECTION_ARGUMENTS: dict[str, Json] = {
@@ -84,10 +86,10 @@ class Cli:
             except ValueError:
                 self.module.fail_json(msg=f"{self._program} printed no JSON", stdout=output, stderr=errors)
             return answer
-        if missing_ok and is_not_found(output):
-            return {}
         # Lines of progress come before the error.
         message = errors.rpartition(PREFIX)[2].strip() or f"{self._program} ended with status {status}"
+        if missing_ok and (is_not_found(output) or release_0_3.is_not_found(message)):
+            return {}
         for option in PERMISSIONS:
             message = message.replace(flag_of(option), f"{option}: true")
         self.module.fail_json(msg=message, rc=status, stderr=errors)

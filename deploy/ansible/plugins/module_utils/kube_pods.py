@@ -7,6 +7,7 @@ import hashlib
 import json
 import time
 
+from . import release_0_3
 from .kube import Json, Kube, KubeError, Stuck, labels_of, listed
 from .kube_health import pod_obstacle
 
@@ -110,10 +111,9 @@ def wipe(kube: Kube, image: Json, node: str, disk: str, owner_id: str | None, ho
     """
     refusal: Json = {}
 
-    def is_wiped(*flags: str) -> bool:
-        nonlocal refusal
+    def run_tool(*flags: str) -> tuple[bool, str, str]:
         name = "basalt-wipe-" + hashlib.sha256(f"{node} {disk}".encode()).hexdigest()[:16]
-        pod = pod_manifest(name, image, "basaltd", ["basaltd", "pool", "wipe", "--json", *flags, "--", disk])
+        pod = pod_manifest(name, image, "basaltd", ["basaltd", "pool", "wipe", *flags, "--", disk])
         # As in the daemon's pod, whose locks keep the tool away from disks in service.
         paths = dict(enumerate(["/dev", "/sys", "/var/lib/basalt", "/run/basalt/disks"]))
         pod["spec"].update(
@@ -130,8 +130,15 @@ def wipe(kube: Kube, image: Json, node: str, disk: str, owner_id: str | None, ho
             securityContext={"privileged": True},
             volumeMounts=[{"name": f"host-{index}", "mountPath": path} for index, path in paths.items()],
         )
-        succeeded, log, _ = run_pod(kube, pod)
+        return run_pod(kube, pod)
+
+    def is_wiped(*flags: str) -> bool:
+        nonlocal refusal
+        succeeded, log, _ = run_tool("--json", *flags)
         refusal = refusal_in(log)
+        if release_0_3.lacks("--json", log):
+            succeeded, log, _ = run_tool(*flags)
+            refusal = release_0_3.wipe_refusal(log)
         return succeeded
 
     def in_use() -> str | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 
+from ansible_collections.basalt.storage.plugins.module_utils import release_0_3
 from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     BasaltError,
     Json,
@@ -47,7 +48,11 @@ def pool_on(disk: str) -> tuple[str, str] | None:
     if found["content"] != "unknown":
         return (found["cluster"], found["pool"]) if found["content"] == "pool" else None
     # Only the daemon's own driver can read a disk under VFIO. Without a flag, `wipe` only says whose it is.
-    refusal = json.loads(attempt("basaltd", "pool", "wipe", "--json", "--", disk).stdout or "{}")
+    done = attempt("basaltd", "pool", "wipe", "--json", "--", disk)
+    if release_0_3.lacks("--json", done.stderr):
+        done = attempt("basaltd", "pool", "inspect", "--", disk)
+        return release_0_3.inspected_ids(done.stdout + done.stderr)
+    refusal = json.loads(done.stdout or "{}")
     return (refusal["cluster"], refusal["pool"]) if refusal.get("reason") == "Pool" else None
 
 

@@ -1,0 +1,40 @@
+"""Answers of the programs of release 0.3.0, which a cluster has before its upgrade and after a rollback.
+
+Those programs lack some flags and fields of JSON. Their messages can no longer change, so this module reads
+them. No other module does.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+Json = dict[str, Any]
+
+UUID = "[-0-9a-f]{36}"
+
+
+def lacks(flag: str, errors: str) -> bool:
+    """Tells if a program has refused a flag that it does not know. It has done nothing then."""
+    return f"error: unexpected argument '{flag}' found" in errors
+
+
+def is_not_found(message: str) -> bool:
+    """Tells if the error of `nodes`, `volumes` or `snapshots` has the reason NotFound in later releases."""
+    missing = r"there is no (node|volume|snapshot|claim) |volume \S+ is released|claim \S+ is not bound"
+    return bool(re.match(missing, message))
+
+
+def wipe_refusal(log: str) -> Json:
+    """Returns the output of `basaltd pool wipe` as the document that `--json` prints in later releases."""
+    error = log.strip()
+    if owner := re.search(f"is a disk of the pool ({UUID}) of cluster ({UUID});", error):
+        return {"error": error, "reason": "Pool", "pool": owner[1], "cluster": owner[2]}
+    reasons = {"InUse": "is in use", "Cache": "holds the cache of a Basalt pool", "NoLabels": " is blank$"}
+    return {"error": error, "reason": next((it for it in reasons if re.search(reasons[it], error)), None)}
+
+
+def inspected_ids(output: str) -> tuple[str, str] | None:
+    """Returns the ids of the cluster and the pool in the output or the error of `basaltd pool inspect`."""
+    ids = re.search(rf"({UUID})\W.*?cluster ({UUID})", output, re.DOTALL)
+    return (ids[2], ids[1]) if ids else None

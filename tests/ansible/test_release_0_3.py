@@ -1,0 +1,75 @@
+"""The collection, against canned answers of the programs of release 0.3.0."""
+
+import uuid
+from unittest.mock import Mock
+
+import pytest
+from ansible_collections.basalt.storage.plugins.module_utils import kube_pods, standalone_drain
+from ansible_collections.basalt.storage.plugins.modules import basalt_info
+
+from test_claims import answering
+
+CLUSTER, POOL = (str(uuid.UUID(int=number)) for number in (1, 2))
+OWNED = f"basaltd: /d is a disk of the pool {POOL} of cluster {CLUSTER}; if all of that may be lost: ..."
+CACHE = "basaltd: /d holds the cache of a Basalt pool; if that may be lost, wipe it: ..."
+IN_USE = "basaltd: /d: the disk is in use: by another process or another pool of this process"
+
+
+def unknown(flag):
+    return f"error: unexpected argument '{flag}' found\n\nUsage: ...\n"
+
+
+@pytest.mark.parametrize(
+    ("part", "name", "error"),
+    [
+        ("nodes", "n", "there is no node n"),
+        ("volumes", "v", "there is no volume v in the control plane; `kubectl basalt volumes` lists all"),
+        ("volumes", "v", "volume v is released and is not served; a Volume object with spec.volumeId: ..."),
+        ("snapshots", "s", "there is no snapshot s; `kubectl basalt snapshots` lists them"),
+        ("volumes", "shop/db", "there is no claim shop/db; `kubectl get pvc -A` lists them"),
+        ("volumes", "shop/db", "claim shop/db is not bound; `kubectl -n shop describe pvc db` says why"),
+    ],
+)
+def test_a_missing_object_is_no_failure(part, name, error):
+    assert basalt_info.gather(answering(error=error), part, name) == []
+
+
+@pytest.mark.parametrize(
+    ("logs", "owner", "flags", "warns"),
+    [
+        ([IN_USE, OWNED], CLUSTER, [f"--destroy-pool={POOL}"], False),
+        ([OWNED], "another", [], True),
+        ([CACHE], CLUSTER, ["--force=/d"], False),
+        (["/d is blank\n"], CLUSTER, [], False),
+        (["basaltd: /d holds a LUKS volume; if that may be lost, wipe it: ..."], CLUSTER, [], True),
+    ],
+)
+def test_a_pod_wipes_only_its_own_disk(monkeypatch, logs, owner, flags, warns):
+    answers, used = iter(logs), []
+
+    def run_pod(_, pod):
+        given = pod["spec"]["containers"][0]["command"][3:-2]
+        if "--json" in given:
+            return False, unknown("--json"), "n"
+        used.extend(given)
+        log = "/d is blank\n" if given else next(answers)
+        return not log.startswith("basaltd:"), log, "n"
+
+    def until(_goal, obstacle, _seconds):
+        while obstacle():
+            pass
+
+    kube = Mock(until=until)
+    monkeypatch.setattr(kube_pods, "run_pod", run_pod)
+    kube_pods.wipe(kube, {"repository": "r", "tag": "1"}, "n", "/d", owner, owner)
+    assert (used, kube.warn.called) == (flags, warns)
+
+
+def test_a_disk_under_vfio_is_identified_without_a_wipe(monkeypatch):
+    answers = {
+        ("wipe", "--json"): Mock(stdout="", stderr=unknown("--json")),
+        ("inspect",): Mock(stdout=f"pool p ({POOL}) of cluster {CLUSTER}\n", stderr=""),
+    }
+    monkeypatch.setattr(standalone_drain, "examine", lambda _: {"content": "unknown"})
+    monkeypatch.setattr(standalone_drain, "attempt", lambda *words: answers[words[2:-2]])
+    assert standalone_drain.pool_on("serial:S1") == (CLUSTER, POOL)
