@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 from ansible_collections.basalt.storage.plugins.module_utils import kube_pods, standalone_drain
-from ansible_collections.basalt.storage.plugins.modules import basalt_info
+from ansible_collections.basalt.storage.plugins.modules import basalt_info, standalone_smoke_test
 
 from test_claims import answering
 
@@ -73,3 +73,14 @@ def test_a_disk_under_vfio_is_identified_without_a_wipe(monkeypatch):
     monkeypatch.setattr(standalone_drain, "examine", lambda _: {"content": "unknown"})
     monkeypatch.setattr(standalone_drain, "attempt", lambda *words: answers[words[2:-2]])
     assert standalone_drain.pool_on("serial:S1") == (CLUSTER, POOL)
+
+
+@pytest.mark.parametrize(("field", "names_host"), [("allowedHosts", True), ("hosts", False)])
+def test_the_smoke_test_replaces_its_volume_and_is_admitted_to_it(monkeypatch, field, names_host):
+    smoke, run = standalone_smoke_test, Mock()
+    volume = {"name": smoke.VOLUME, field: [smoke.HOST], "replicaStates": [{}]}
+    node = {"status": "Online", "unschedulable": False, "drains": [], "pools": [{"health": "Online"}]}
+    monkeypatch.setattr(smoke, "ask", lambda *_: {"volumes": [volume], "nodes": [node]})
+    monkeypatch.setattr(smoke, "run", run)
+    smoke.converge({"timeout": 1}, False)
+    assert (f"--host-nqn={smoke.HOST}" in run.call_args.args) == names_host

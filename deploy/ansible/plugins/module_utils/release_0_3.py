@@ -38,3 +38,13 @@ def inspected_ids(output: str) -> tuple[str, str] | None:
     """Returns the ids of the cluster and the pool in the output or the error of `basaltd pool inspect`."""
     ids = re.search(rf"({UUID})\W.*?cluster ({UUID})", output, re.DOTALL)
     return (ids[2], ids[1]) if ids else None
+
+
+def hosts_of(volume: Json) -> list[str]:
+    """Returns the hosts of a volume of any release."""
+    return list(volume["hosts"] if "hosts" in volume else volume["allowedHosts"])
+
+
+def login_flags(volume: Json, host: str) -> list[str]:
+    """Returns the flags with which `verify` connects as an allowed host. Later releases make a login."""
+    return [] if "hosts" in volume else [f"--host-nqn={host}"]

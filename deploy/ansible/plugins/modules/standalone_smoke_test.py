@@ -20,6 +20,7 @@ author: The Basalt authors
 import contextlib
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.basalt.storage.plugins.module_utils import release_0_3
 from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     CLI_CONFIG,
     BasaltError,
@@ -44,7 +45,7 @@ def converge(params: Json, check_mode: bool) -> Json:
         return {"changed": False, "skipped": True, "msg": "the test writes a volume"}
     wait = waiting(params["timeout"])
     if old := find(ask("volumes")["volumes"], "name", VOLUME):
-        if HOST not in old["hosts"]:
+        if HOST not in release_0_3.hosts_of(old):
             raise BasaltError(f"the test needs the name {VOLUME}, which one of your volumes has")
         ask("delete", "volume", VOLUME, "--retention=0", *wait)
     if not any(map(takes_replicas, ask("nodes")["nodes"])):
@@ -53,8 +54,9 @@ def converge(params: Json, check_mode: bool) -> Json:
         )
     try:
         ask("create", "volume", VOLUME, "--size=16Mi", "--thin", f"--allow-host={HOST}", *wait)
-        replicas = len(ask("volumes", VOLUME)["volumes"][0]["replicaStates"])
-        run("kubectl-basalt", f"--config={CLI_CONFIG}", "verify", VOLUME, "--size=4MiB")
+        volume = ask("volumes", VOLUME)["volumes"][0]
+        replicas, login = len(volume["replicaStates"]), release_0_3.login_flags(volume, HOST)
+        run("kubectl-basalt", f"--config={CLI_CONFIG}", "verify", VOLUME, "--size=4MiB", *login)
     except BasaltError:
         with contextlib.suppress(BasaltError):
             ask("delete", "volume", VOLUME, "--retention=0")
