@@ -1,11 +1,13 @@
 """The collection, against canned answers of the programs of release 0.3.0."""
 
+import json
 import uuid
 from unittest.mock import Mock
 
 import pytest
-from ansible_collections.basalt.storage.plugins.module_utils import kube_pods, standalone_drain
-from ansible_collections.basalt.storage.plugins.modules import basalt_info, standalone_smoke_test
+from ansible_collections.basalt.storage.plugins.module_utils import kube_pods, standalone, standalone_drain
+from ansible_collections.basalt.storage.plugins.module_utils.kube import KubeError
+from ansible_collections.basalt.storage.plugins.modules import basalt_info, kube_remove, standalone_smoke_test
 
 from test_claims import answering
 
@@ -84,3 +86,24 @@ def test_the_smoke_test_replaces_its_volume_and_is_admitted_to_it(monkeypatch, f
     monkeypatch.setattr(smoke, "run", run)
     smoke.converge({"timeout": 1}, False)
     assert (f"--host-nqn={smoke.HOST}" in run.call_args.args) == names_host
+
+
+def test_a_removal_finds_the_trash_and_discards_it_on_request(monkeypatch):
+    entry = {"kind": "volume", "node": "n", "pool": "p", "purging": False}
+    others = [{"pool": "q"}, {"node": "m"}, {"purging": True}]
+    answer = {"trash": [entry | {"name": "here"}, *(entry | {"name": "other"} | it for it in others)]}
+
+    def attempt(*words, text):
+        for flag in ("--lost-with", "--discard-trash"):
+            if any(word.startswith(flag) for word in words):
+                return Mock(returncode=2, stdout="", stderr=unknown(flag))
+        return Mock(returncode=0, stdout=json.dumps(answer), stderr="")
+
+    monkeypatch.setattr(standalone, "attempt", attempt)
+    params = {"name": "n", "destroys_trash": False}
+    with pytest.raises(standalone.BasaltError, match="the trash of here, which"):
+        standalone_drain.check_trash({"name": "p", "health": "Online"}, params)
+    kube = Mock(params=params, basalt=Mock(side_effect=[KubeError(unknown("--lost-with")), answer]))
+    with pytest.raises(KubeError, match="the trash of volume here, which"):
+        kube_remove.check_trash(kube, "n", "p")
+    assert standalone.ask("delete", "node", "n", "--discard-trash") == answer

@@ -48,3 +48,8 @@ def hosts_of(volume: Json) -> list[str]:
 def login_flags(volume: Json, host: str) -> list[str]:
     """Returns the flags with which `verify` connects as an allowed host. Later releases make a login."""
     return [] if "hosts" in volume else [f"--host-nqn={host}"]
+
+
+def trash_on(entries: list[Json], node: str, pool: str | None) -> list[Json]:
+    """Returns the trash that is listed on a node or pool, in place of `trash list --lost-with`."""
+    return [it for it in entries if it["node"] == node and pool in (None, it["pool"]) and not it["purging"]]

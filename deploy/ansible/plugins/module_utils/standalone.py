@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from . import release_0_3
 from .host_disks import NVME_NAME, cache_in, nvme_namespace
 from .host_system import System
 
@@ -81,6 +82,11 @@ def ask(*arguments: str, text: str = "", deadline_s: int = 15) -> Json:
     """Returns the answer of `kubectl-basalt`. An error leaves out the lines of progress."""
     flags = (f"--config={CLI_CONFIG}", f"--deadline-s={deadline_s}", "--output=json")
     done = attempt("kubectl-basalt", *flags, *arguments, text=text)
+    if release_0_3.lacks("--discard-trash", done.stderr):
+        # That release discards the trash without being asked.
+        done = attempt(
+            "kubectl-basalt", *flags, *(it for it in arguments if it != "--discard-trash"), text=text
+        )
     if done.returncode != 0:
         raise BasaltError(done.stderr.rpartition("kubectl-basalt: ")[2].strip())
     answer: Json = json.loads(done.stdout)

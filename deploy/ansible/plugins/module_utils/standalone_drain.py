@@ -74,8 +74,13 @@ def check_trash(pool: Json, params: Json) -> None:
     """Refuses a pool that has the last replica of deleted data. A drain does not move that."""
     if params["destroys_trash"] or (pool["health"] == "Faulted" and params["disks_are_lost"]):
         return
-    lost = ask("trash", "list", f"--lost-with={params['name']}/{pool['name']}")
-    if names := [one["name"] for one in lost["trash"]]:
+    try:
+        lost = ask("trash", "list", f"--lost-with={params['name']}/{pool['name']}")["trash"]
+    except BasaltError as error:
+        if not release_0_3.lacks("--lost-with", str(error)):
+            raise
+        lost = release_0_3.trash_on(ask("trash", "list")["trash"], params["name"], pool["name"])
+    if names := [one["name"] for one in lost]:
         raise BasaltError(
             f"pool {pool['name']} holds the trash of {', '.join(names[:10])}, which would be lost: restore"
             " that, erase it with `kubectl-basalt trash purge`, or add -e basalt_confirm_wipe=CLUSTER_NAME"

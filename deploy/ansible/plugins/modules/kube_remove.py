@@ -44,7 +44,7 @@ RETURN = ""
 
 import json
 
-from ..module_utils import kube_members
+from ..module_utils import kube_members, release_0_3
 from ..module_utils.kube import (
     STORAGE_LABEL,
     STORAGE_NODES,
@@ -165,8 +165,14 @@ def check_trash(kube: Kube, node: str, pool: str | None) -> None:
     """Refuses a node or pool that has the last replica of deleted data. A drain does not move that."""
     if kube.params["destroys_trash"]:
         return
-    lost = kube.basalt("trash", "list", f"--lost-with={node}/{pool}" if pool else f"--lost-with={node}")
-    if names := [f"{it['kind']} {it['name']}" for it in lost["trash"]]:
+    flag = f"--lost-with={node}/{pool}" if pool else f"--lost-with={node}"
+    try:
+        lost = kube.basalt("trash", "list", flag)["trash"]
+    except KubeError as error:
+        if not release_0_3.lacks("--lost-with", str(error)):
+            raise
+        lost = release_0_3.trash_on(kube.basalt("trash", "list")["trash"], node, pool)
+    if names := [f"{it['kind']} {it['name']}" for it in lost]:
         subject = f"pool {pool} of {node}" if pool else node
         raise KubeError(
             f"{subject} holds the trash of {listed(names, 20)}, which would be lost: restore that, erase it "
