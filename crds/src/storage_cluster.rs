@@ -87,8 +87,8 @@ pub struct StorageClusterSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub firewall: Firewall,
 
-    /// Highest feature level to raise the cluster to. A new cluster has the highest level regardless. Absent:
-    /// each upgrade ends by raising the level, after which older versions cannot run.
+    /// Highest feature level to use. Absent: each upgrade ends by raising the level, after which older
+    /// versions cannot run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 20))]
     pub feature_level: Option<i32>,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use basalt_identity::CertificateFiles;
-use basalt_model::MemberId;
+use basalt_model::{FeatureLevel, MemberId};
 use basalt_settings::FileError;
 use basalt_telemetry::{LogFormat, LogsError};
 use serde::{Deserialize, Serialize};
@@ -68,6 +68,10 @@ pub(crate) struct Settings {
     #[arg(long, global = true, env = "BASALT_BOOTSTRAP", num_args = 0..=1, require_equals = true,
         default_missing_value = "true")]
     bootstrap: Option<bool>,
+    /// Feature level of a cluster that --bootstrap creates; 20 allows a downgrade, and a lower one counts as
+    /// 20 [default: the highest]
+    #[arg(long, global = true, env = "BASALT_INITIAL_FEATURE_LEVEL", value_name = "LEVEL")]
+    initial_feature_level: Option<u32>,
     /// text or json
     #[arg(long, global = true, env = "BASALT_LOG_FORMAT")]
     log_format: Option<String>,
@@ -107,6 +111,7 @@ pub(crate) struct Config {
     pub(crate) peers: BTreeMap<MemberId, Addresses>,
     pub(crate) security: SecurityConfig,
     pub(crate) bootstrap: bool,
+    pub(crate) initial_level: FeatureLevel,
     pub(crate) log_format: LogFormat,
     pub(crate) log_filter: String,
 }
@@ -118,6 +123,8 @@ pub(crate) enum ConfigError {
     Missing { flag: &'static str, variable: String },
     #[error("--member-id must be greater than 0")]
     MemberId,
+    #[error("--initial-feature-level must be at most {}", FeatureLevel::SUPPORTED)]
+    InitialLevel,
     #[error("--{flag}: {entry:?} is not ID=HOST:PORT with an ID greater than 0")]
     Peer { flag: &'static str, entry: String },
     #[error("give --tls-ca, --tls-cert and --tls-key, or --insecure-plaintext without them")]
@@ -147,6 +154,10 @@ impl Settings {
                 others.insert(id, Addresses { peer, api });
             }
         }
+        let initial_level = self.initial_feature_level.map_or(FeatureLevel::SUPPORTED, FeatureLevel);
+        if initial_level > FeatureLevel::SUPPORTED {
+            return Err(ConfigError::InitialLevel);
+        }
         Ok(Config {
             member,
             cluster: required("cluster-name", self.cluster_name)?,
@@ -167,6 +178,8 @@ impl Settings {
                 _ => return Err(ConfigError::Security),
             },
             bootstrap: self.bootstrap.unwrap_or(false),
+            // The members of an older cluster may still have the setting with which it was created.
+            initial_level: initial_level.max(FeatureLevel::FLOOR),
             log_format: self.log_format.as_deref().map(str::parse).transpose()?.unwrap_or_default(),
             log_filter: self.log_filter.unwrap_or_else(|| "info".to_owned()),
         })
@@ -234,6 +247,17 @@ mod tests {
         assert!(error(|s| s.peers = Some("0=b:1".into())).contains("0=b:1"));
         assert!(error(|s| s.insecure_plaintext = None).contains("--tls-ca"));
         assert!(error(|s| s.tls_ca = Some("/ca".into())).contains("without them"));
+    }
+
+    #[test]
+    fn a_new_cluster_has_the_level_that_is_asked_for_and_at_least_the_floor() {
+        let level = |initial_feature_level| {
+            Settings { initial_feature_level, ..settings() }.resolve().map(|config| config.initial_level)
+        };
+        assert_eq!(level(None).unwrap(), FeatureLevel::SUPPORTED);
+        assert_eq!(level(Some(20)).unwrap(), FeatureLevel::RELEASE_0_3);
+        assert_eq!(level(Some(9)).unwrap(), FeatureLevel::FLOOR);
+        assert!(level(Some(99)).unwrap_err().to_string().contains("--initial-feature-level must be at most"));
     }
 
     #[test]

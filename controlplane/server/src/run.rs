@@ -454,7 +454,7 @@ pub(crate) fn core_config(config: &Config) -> basalt_core::Config {
     basalt_core::Config {
         member: member(config.member, &config.advertise),
         start,
-        initial_level: FeatureLevel::SUPPORTED,
+        initial_level: config.initial_level,
         peers: config.peers.keys().copied().collect(),
         timing: Timing::default(),
         limits: Limits::default(),

@@ -44,7 +44,7 @@ firewall:
   # Addresses or networks that may connect in any case, such as [10.244.7.0/24].
   exempt: []
 
-# Highest feature level to raise a cluster to; at least 20.
+# Highest feature level to use; at least 20.
 # Null: each upgrade ends by raising the level, after which older versions cannot run.
 featureLevel: null
 # Time for which deleted data can be brought back, such as 24h or 0. Null: as `kubectl basalt trash retention` says.

@@ -150,7 +150,7 @@ fn plan_installation(observed: &Observed) -> Plan {
     let daemons: Vec<_> = storage(observed).iter().map(|node| Storage::on(node, observed)).collect();
     let workloads = workloads::all(&cluster.spec, members, &daemons);
     let is_new = observed.known_cluster().is_none() && observed.control.is_err();
-    plan.member_settings = Some(workloads::member_settings(members, is_new));
+    plan.member_settings = Some(workloads::member_settings(members, is_new.then(|| wanted_level(observed))));
     plan.holders = workloads.iter().filter_map(|workload| workload.holder.clone()).collect();
     plan.actions = non_disruptive_actions(observed, members, &workloads);
     let (phase, message) = advance_upgrade(observed, &workloads, &mut plan);

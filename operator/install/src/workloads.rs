@@ -174,14 +174,22 @@ pub fn metadata(name: &str, component: &str) -> Value {
 
 /// Returns the data of [`RELEASE`]: the members' environment, which the kubelet reads at each start of a
 /// container, and the file that daemons follow. So a change restarts nobody.
-pub(crate) fn member_settings(members: &[MemberStatus], is_new: bool) -> BTreeMap<String, String> {
+pub(crate) fn member_settings(
+    members: &[MemberStatus],
+    bootstrap_level: Option<u32>,
+) -> BTreeMap<String, String> {
     let list = |port: u16| {
         let entries = members.iter().map(|member| format!("{}={}", member.id, socket(member, port)));
         entries.collect::<Vec<_>>().join(",")
     };
     let mut settings = vec![("BASALT_PEERS", list(PEER_PORT)), ("BASALT_API_PEERS", list(API_PORT))];
     settings.push((ENDPOINTS, endpoints(members)));
-    settings.extend(is_new.then(|| ("BASALT_BOOTSTRAP", true.to_string())));
+    if let Some(level) = bootstrap_level {
+        settings.extend([
+            ("BASALT_BOOTSTRAP", true.to_string()),
+            ("BASALT_INITIAL_FEATURE_LEVEL", level.to_string()),
+        ]);
+    }
     settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 

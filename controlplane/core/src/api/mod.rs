@@ -21,7 +21,7 @@ pub struct Config {
     pub member: basalt_model::Member,
     /// Way in which an empty disk joins or creates a cluster.
     pub start: Start,
-    /// Feature level of the cluster, if this member creates it. Only tests choose another than the highest.
+    /// Feature level of the cluster, if this member creates it.
     pub initial_level: basalt_model::FeatureLevel,
     /// Other members that are known at start; this member announces itself to them.
     pub peers: Vec<MemberId>,

@@ -24,6 +24,16 @@ fn add_storage_node(world: &mut World, cluster: &str) {
 }
 
 #[test]
+fn a_new_cluster_is_created_at_the_highest_level_that_its_spec_allows() {
+    for (allowed, level) in [(Some(20), "20"), (None, "21")] {
+        let mut world = World::new();
+        world.spec().feature_level = allowed;
+        let settings = world.tick(usize::MAX).member_settings.unwrap();
+        assert_eq!(settings["BASALT_INITIAL_FEATURE_LEVEL"], level);
+    }
+}
+
+#[test]
 fn members_wait_for_enough_nodes_and_are_spread_over_zones() {
     let mut world = World::new();
     world.node("c", json!({}), "False");
