@@ -1,8 +1,8 @@
 //! Clusters whose stored state is below the floor.
 
 use crate::world::{World, hello, member_id, put_node};
-use basalt_core::{Hello, Limits, NodeMessage, SessionRefusal, ToNode};
-use basalt_model::{FeatureLevel, Mutation, Refusal};
+use basalt_core::{Hello, Limits, NodeMessage, SessionRefusal, ToNode, recover};
+use basalt_model::{FeatureLevel, Incarnation, Mutation, Refusal, Timestamp};
 use basalt_raft::CrashStyle;
 use std::time::Duration;
 
@@ -82,4 +82,18 @@ fn a_daemon_from_before_the_floor_is_refused_with_a_remedy() {
         panic!("{heard:?}")
     };
     assert!(refusal.to_string().contains("run the daemon with the release of the control plane"));
+}
+
+#[test]
+fn a_recovery_begins_at_the_floor_although_the_lost_members_were_old() {
+    let mut world = old_cluster();
+    (1..=3).for_each(|id| world.crash(id, CrashStyle::LoseAll));
+    world.configs.get_mut(&2).unwrap().member.supports = FeatureLevel::SUPPORTED;
+    let recovered = recover(&world.configs[&2], world.disks[&2].clone(), Timestamp(1), 77).unwrap();
+    assert_eq!(recovered.retired.len(), 2);
+    world.start(2).unwrap();
+    // The member has not led yet, so the recovery has made the raise.
+    let state = world.members[&2].state();
+    assert_eq!((state.level(), state.incarnation()), (FeatureLevel::FLOOR, Incarnation(2)));
+    world.mutate("node", put_node("n1")).unwrap();
 }
