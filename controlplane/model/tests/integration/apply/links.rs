@@ -126,6 +126,52 @@ fn an_old_volume_waits_for_its_key_only_until_a_silent_node_is_lost() {
     assert_eq!((played.keys(false), played.members()), (vec![], vec![1]));
 }
 
+/// Gives a new leader the same state with keys that have travelled.
+fn expose_keys(played: &mut Played) {
+    played.state = State::decode(without_link_keys(played.state.encode().unwrap()).as_bytes()).unwrap();
+    played.change_leader();
+}
+
+#[test]
+fn an_old_volume_whose_target_is_down_gets_a_key_and_fails_over() {
+    let mut played = Played::serving(3, 3);
+    expose_keys(&mut played);
+    played.lose(0);
+    played.tick(15);
+    assert_eq!((played.keys(false), played.members()), (vec![], vec![1, 2]));
+    assert!(matches!(played.target(), Some(1 | 2)));
+}
+
+#[test]
+fn an_old_volume_leaves_its_stale_target_and_then_gets_a_key() {
+    let mut played = Played::serving(3, 3);
+    // The mirror drops its own replica while no other one can take over.
+    played.unheard.extend([1, 2]);
+    played.reaches = Box::new(|_, to| to != 0);
+    played.tick(1);
+    assert_eq!((played.target(), played.members()), (Some(0), vec![1, 2]));
+    expose_keys(&mut played);
+    played.unheard.clear();
+    played.tick(3);
+    assert_eq!((played.keys(false), played.members()), (vec![], vec![1, 2]));
+    assert!(matches!(played.target(), Some(1 | 2)));
+}
+
+#[test]
+fn an_old_volume_gets_a_key_when_it_is_restored_from_the_trash() {
+    let mut played = with_volumes(FeatureLevel::FLOOR, 1);
+    let (id, retention) = (played.volume().id, Some(RunningTime(3_600_000)));
+    played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention }).unwrap();
+    played.tick(1);
+    expose_keys(&mut played);
+    played.tick(3);
+    let spec = VolumeSpec { thin: true, ..replicated(3) };
+    played.ask(Mutation::CreateVolume { name: name(0), uid: None, adopt: Some(id), spec }).unwrap();
+    played.tick(5);
+    assert_eq!((played.keys(false), played.members()), (vec![], vec![0, 1, 2]));
+    assert_eq!(played.phase(), "Online");
+}
+
 #[test]
 fn a_key_that_was_sent_in_clear_text_stays_marked_when_a_command_copies_it() {
     let mut played = Played::of(3);
