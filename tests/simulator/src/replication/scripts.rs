@@ -474,6 +474,14 @@ pub(super) const UPGRADES: &[Script] = &[
         steps: &[Load, Do(World::rotate_links_calmly)],
     },
     Script {
+        name: "start of a stopped old cluster",
+        bugs: &[],
+        steps: &[
+            Act(Snapshot, Target), Load, Sleep(300), Load, Do(World::restart_as_old_release), Sleep(2_100),
+            OneOf(&[Kill, Pause, ControlCut, LeaderCrash], Member, 12_000), REKEY, Load,
+        ],
+    },
+    Script {
         name: "restore from before a rekey",
         bugs: &[],
         steps: &[COPY_ASIDE, RAISE, ROTATE, Load, REKEY, Load, Await(Serving), Load, RESTORE],

@@ -1,12 +1,14 @@
 //! Raise of the feature level, rotation of link keys, and the checkers of both.
 
+use super::faults::Fault;
 use super::volume::node_number;
 use super::world::World;
 use crate::control::invariants::broken;
 use crate::event;
 use crate::run::Violation;
 use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial};
-use basalt_model::{FeatureLevel, Mutation, State, Volume, VolumeId};
+use basalt_model::{DiskId, FeatureLevel, Mutation, Revision, State, Volume, VolumeId};
+use basalt_raft::{Log, LogConfig, Membership};
 use basalt_replica_wire::Session;
 use std::time::Duration;
 
@@ -26,7 +28,38 @@ pub(super) fn expired_key(state: &State) -> Option<String> {
         .map(|volume| format!("the link key of {} has expired", volume.id))
 }
 
+/// Returns the snapshot of a state at the floor as an old release had it: at level 11, and with link keys
+/// that have travelled.
+fn as_old_release(state: &State) -> Vec<u8> {
+    let text = String::from_utf8(state.encode().expect("a state can be encoded")).expect("a state is JSON");
+    text.replace(r#","authenticated":true"#, "").replacen(r#""level":20"#, r#""level":11"#, 1).into_bytes()
+}
+
 impl World {
+    /// Stops the whole cluster, and lets it start with the state of an old release. The leader must raise the
+    /// level and replace all keys. Only the log of a sole member is rewritten, and no old level had
+    /// encryption.
+    #[expect(clippy::unnecessary_wraps, reason = "it is a step of a script")]
+    pub(super) fn restart_as_old_release(&mut self) -> Result<(), Violation> {
+        self.strike(Fault::Blackout, 0, Duration::from_secs(2));
+        let Some(&member) = self.control.admin.voters.first() else { return Ok(()) };
+        let (config, disk) = (&self.control.processes[&member].config, &self.control.processes[&member].disk);
+        let found = basalt_core::inspect(config, disk.clone(), 0).expect("a stopped member has a sound log");
+        let Some(basalt_core::Inspected { index, mut state, .. }) = found else { return Ok(()) };
+        let is_alone = self.control.admin.voters.len() == 1 && state.members().len() == 1;
+        if !is_alone || state.level() != FeatureLevel::FLOOR || self.key_service.is_some() {
+            return Ok(());
+        }
+        event!("member {member} gets the state of an old release");
+        state.advance(Revision(index + 1));
+        let (new_disk, segment_bytes) = (DiskId::from_random(0), config.limits.segment_bytes);
+        let membership = Membership { voters: vec![member.get()], ..Membership::default() };
+        Log::open(disk.clone(), LogConfig { member, new_disk, segment_bytes })
+            .and_then(|mut log| log.restart_from(index + 1, membership, as_old_release(&state)))
+            .expect("the disk of a stopped member takes a snapshot");
+        Ok(())
+    }
+
     pub(super) fn is_to_upgrade(&self) -> bool {
         self.state.level() < FeatureLevel::SUPPORTED
     }
