@@ -3,44 +3,15 @@
 //! An optional field has the value that it gets when a manifest leaves it out. A required field is empty,
 //! zero or in its first state, and the caller sets it.
 
-use std::collections::BTreeMap;
-
+use crate::Size;
 use crate::login::Authentication;
 use crate::storage_cluster::{Image, PullPolicy};
 use crate::storage_node_status::{PoolState, PoolStatus};
-use crate::volume::{AttachmentState, AttachmentStatus, ReclaimPolicy, Transport};
-use crate::{Size, VolumeSpec};
+use crate::volume::{AttachmentState, AttachmentStatus};
 
-impl Default for VolumeSpec {
+impl Default for Size {
     fn default() -> Self {
-        Self {
-            size: Size::Bytes(0),
-            replicas: None,
-            replication: None,
-            thin: false,
-            encrypted: false,
-            read_only: false,
-            cache: None,
-            write_cache: None,
-            checksums: None,
-            scrub_interval: None,
-            limits: None,
-            transport: Transport::default(),
-            vhost: None,
-            topology: None,
-            allowed_hosts: Vec::new(),
-            host_secrets: Vec::new(),
-            attachments: Vec::new(),
-            logins: BTreeMap::new(),
-            initialized: false,
-            preferred_node: None,
-            reclaim_policy: ReclaimPolicy::default(),
-            trash_retention: None,
-            source: None,
-            revert: None,
-            restore: None,
-            volume_id: None,
-        }
+        Self::Bytes(0)
     }
 }
 
@@ -89,8 +60,8 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
-    use crate::StorageClusterSpec;
     use crate::storage_node::Pool;
+    use crate::{StorageClusterSpec, VolumeSpec};
 
     #[test]
     fn a_default_equals_a_manifest_with_only_the_required_fields() {

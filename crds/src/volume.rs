@@ -22,7 +22,7 @@ use crate::{Condition, Retention, Size, rules};
 
 /// Specification of a volume: a block device of a size, served under one NQN and one namespace UUID for its
 /// whole life.
-#[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[kube(
     group = "basalt.storage",

@@ -12,7 +12,7 @@ use crate::cluster::{address, node_phase, phase, pool_health, snapshot_phase, sn
 
 /// A volume.
 pub(crate) fn volume(volume: &Volume) -> Value {
-    let (spec, identity) = (&volume.spec, &volume.identity);
+    let (spec, policy, identity) = (&volume.spec, volume.spec.policy(), &volume.identity);
     let (reason, message) = why(&volume.state);
     let paths = volume.observed.iter().flat_map(|observed| &observed.paths).map(path);
     let rdma_paths = volume.observed.iter().flat_map(|observed| &observed.rdma_paths).map(path);
@@ -50,7 +50,7 @@ pub(crate) fn volume(volume: &Volume) -> Value {
         "encrypted": spec.encrypted,
         "key": volume.key,
         "readOnly": spec.read_only,
-        "cache": !spec.uncached,
+        "cache": !policy.uncached,
         "source": spec.source,
         "reclaimPolicy": match spec.reclaim {
             ReclaimPolicy::Delete => "Delete",
@@ -65,10 +65,10 @@ pub(crate) fn volume(volume: &Volume) -> Value {
     let with_secret = volume.attachments.secrets.values().map(|secret| secret.host.as_str());
     let named = spec.allowed_hosts.0.iter().map(|host| host.as_str());
     document["hosts"] = json!(std::collections::BTreeSet::from_iter(named.chain(with_secret)));
-    document["limits"] = limits(&spec.limits);
+    document["limits"] = limits(&policy.limits);
     document["checksums"] = json!(spec.has_checksums());
-    document["writeCache"] = json!(if spec.unsafe_write_cache { "Unsafe" } else { "WriteThrough" });
-    document["scrubIntervalSeconds"] = json!(spec.scrub_interval_seconds());
+    document["writeCache"] = json!(if policy.unsafe_write_cache { "Unsafe" } else { "WriteThrough" });
+    document["scrubIntervalSeconds"] = json!(policy.scrub_seconds());
     document["integrity"] = json!(volume.integrity.as_ref().map(basalt_plan::integrity_status));
     document
 }

@@ -38,10 +38,7 @@ pub(crate) fn lines(volume: &Volume, now: Timestamp) -> Vec<String> {
     let last = integrity.scrubbed_at.map_or("none has ended yet".to_owned(), |at| {
         format!("the last ended {} ago", RunningTime(now.0.saturating_sub(at.0).max(1)).in_words())
     });
-    let schedule = match volume.spec.scrub_interval_seconds() {
-        0 => "only on request".to_owned(),
-        seconds => format!("every {}", RunningTime(seconds.saturating_mul(1_000)).in_words()),
-    };
+    let schedule = basalt_problems::scrub_schedule(&volume.spec);
     let next = match integrity.scrub_percent {
         Some(percent) => format!("; one is at {percent}%"),
         None if integrity.scrub_requested => "; one is requested".to_owned(),
@@ -88,7 +85,7 @@ pub(crate) mod tests {
 
     pub(crate) fn volume_with(integrity: Integrity) -> Volume {
         let mut volume = Volume { integrity: Some(integrity), state: VolumeState::Online, ..a_volume() };
-        volume.spec.checksums = Some(true);
+        volume.spec.settings.checksums = Some(true);
         volume
     }
 

@@ -298,7 +298,7 @@ fn draw(volume: &Volume) -> String {
 }
 
 fn limit_lines(volume: &Volume) -> Vec<String> {
-    let limits = basalt_ui::limit_words(&volume.spec.limits);
+    let limits = basalt_ui::limit_words(&volume.spec.policy().limits);
     if limits.is_empty() {
         return Vec::new();
     }
@@ -490,9 +490,9 @@ mod tests {
     #[test]
     fn limits_are_shown_if_a_rate_is_set() {
         let mut volume = document::tests::a_volume();
-        volume.spec.limits.burst_seconds = 30;
+        volume.spec.settings.limits.get_or_insert_default().burst_seconds = 30;
         assert!(limit_lines(&volume).is_empty() && document::volume(&volume)["limits"].is_null());
-        volume.spec.limits.write_bandwidth = 20 << 20;
+        volume.spec.settings.limits.get_or_insert_default().write_bandwidth = 20 << 20;
         assert!(draw(&volume).contains("limits\n├─ write bandwidth  20 MiB/s\n├─ burst            30s\n"));
         let limits = &document::volume(&volume)["limits"];
         assert_eq!(limits["writeBandwidth"], 20 << 20);

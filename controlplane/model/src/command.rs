@@ -17,7 +17,6 @@ use crate::placement::Placement;
 use crate::replication::{Drain, LinkKey, RepairPolicy};
 use crate::reservation::KeepReservation;
 use crate::scheduler::{Actions, Decision};
-use crate::spec;
 use crate::state::Member;
 use crate::trash::TrashObserved;
 use crate::volume::{Volume, VolumeIdentity, VolumeObserved, VolumeSpec};
@@ -317,8 +316,8 @@ impl Body {
     pub(crate) fn level(&self) -> FeatureLevel {
         match self {
             Body::CreateVolume(create) if create.spec.replicas_rise => FeatureLevel::DEFAULT_REPLICAS,
-            Body::CreateVolume(create) => spec::feature_level(create.spec.policy()),
-            Body::UpdateVolume { change, .. } => spec::feature_level(change.to_policy()),
+            Body::CreateVolume(create) => FeatureLevel(create.spec.settings.level()),
+            Body::UpdateVolume { change, .. } => FeatureLevel(change.settings.level()),
             Body::SetAttachments { change, .. } if change.has_chap() => FeatureLevel::PROTECTED_PODS,
             Body::SetCordon { cordon: Some(cordon), .. } if cordon.policy == DrainPolicy::AcceptOutage => {
                 FeatureLevel::DEFAULT_REPLICAS

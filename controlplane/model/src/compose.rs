@@ -194,7 +194,7 @@ pub(crate) fn create_volume(
     let known = state.volume_named(&name).or_else(|| adopt.and_then(|id| state.volumes().get(&id)));
     state.fill_in_replicas(&mut spec, known.or_else(|| state.trash().volume(adopt?)));
     state.check_replicas(&spec)?;
-    spec.checksums = checksums_for(state, &spec, adopt.is_some());
+    spec.settings.checksums = checksums_for(state, &spec, adopt.is_some());
     // The hint stays out of the log, so it needs no feature level.
     let preferred = spec.selector.preferred.take();
     let size = spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(spec.size);
@@ -253,9 +253,9 @@ pub(crate) fn create_volume(
 fn checksums_for(state: &State, spec: &VolumeSpec, is_adopted: bool) -> Option<bool> {
     let source = spec.source.as_ref().and_then(|name| state.snapshot_named(name));
     let has_checksums = match source.map(|snapshot| snapshot.policy.checksums) {
-        _ if is_adopted => return spec.checksums,
+        _ if is_adopted => return spec.settings.checksums,
         Some(true) if spec.is_clone() => true,
-        inherited => spec.checksums.or(inherited).unwrap_or(true),
+        inherited => spec.settings.checksums.or(inherited).unwrap_or(true),
     };
     has_checksums.then_some(true)
 }

@@ -94,7 +94,8 @@ impl ImportRequest {
     /// Demand of the volume. An import that shares data with its base shares the checksums too.
     pub(crate) fn demand(&self, base: Option<&Snapshot>) -> Demand {
         let size = self.spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(self.spec.size).max(self.size);
-        let checksums = self.spec.checksums != Some(false) || base.is_some_and(|base| base.policy.checksums);
+        let checksums =
+            self.spec.settings.checksums != Some(false) || base.is_some_and(|base| base.policy.checksums);
         Demand { size, thin: self.spec.thin, checksums }
     }
 }

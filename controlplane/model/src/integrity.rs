@@ -197,7 +197,7 @@ impl Integrity {
             .map(|at| Timestamp(at.saturating_mul(1_000)));
         self.repaired = reports().map(|report| report.repaired).fold(0, u64::saturating_add);
         self.conflicts = reports().map(|report| report.conflicts).max().unwrap_or(0);
-        let interval = policy.scrub_interval.unwrap_or(VolumePolicy::SCRUB_INTERVAL_DEFAULT);
+        let interval = policy.scrub_seconds();
         let allowed_ms = interval.saturating_add(interval.max(SCRUB_GRACE_SECONDS)).saturating_mul(1_000);
         let start = self.scrubbed_at.unwrap_or_default().max(self.since);
         self.overdue_at =
@@ -251,8 +251,7 @@ impl Volume {
 
     /// Returns the policy of a new snapshot. Earlier requests for a scrub are not about it.
     pub(crate) fn snapshot_policy(&self) -> VolumePolicy {
-        let VolumePolicy { checksums, scrub_interval, .. } = self.spec.policy();
-        VolumePolicy { checksums, scrub_interval, ..VolumePolicy::default() }
+        self.spec.policy().for_snapshots()
     }
 
     /// Computes its summary. Those of its snapshots must be up to date.

@@ -69,8 +69,8 @@ pub use balance::{
 };
 pub use basalt_desired::{CacheMode, CacheState, IntegrityReport, IoLimits, LimitsError, SocketProtocol};
 pub use basalt_desired::{
-    Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PoolHealth,
-    ReplicaRole, Reservation, Transport, VolumePolicy, attached_iqn, is_iscsi_name, target_iqn,
+    Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PolicyPatch,
+    PoolHealth, ReplicaRole, Reservation, Transport, VolumePolicy, attached_iqn, is_iscsi_name, target_iqn,
 };
 pub use basalt_desired::{HostSecret, Login, LoginKey, NewerCopy, Proof, SpaceReport};
 pub use basalt_desired::{VacantDisk, claimed_pool_name, is_claimed_pool};

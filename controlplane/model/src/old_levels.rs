@@ -130,6 +130,7 @@ pub(crate) fn check_command(level: FeatureLevel, body: &Body) -> Result<(), Refu
 
 /// Refuses the specification of a new or changed volume if `level` lacked one of its settings.
 pub(crate) fn check_volume(level: FeatureLevel, spec: &VolumeSpec) -> Result<(), Refusal> {
+    let policy = spec.policy();
     let needs = [
         (spec.thin, THIN),
         (spec.read_only, ADOPTION),
@@ -137,10 +138,10 @@ pub(crate) fn check_volume(level: FeatureLevel, spec: &VolumeSpec) -> Result<(),
         (spec.replicas > 1 || !spec.replica_policy.is_default(), REPLICATION),
         (spec.iscsi, ISCSI),
         (spec.replica_policy.follow_pod, MAINTENANCE),
-        (spec.uncached, CACHE),
-        (spec.has_checksums() || spec.scrub_interval.is_some(), CHECKSUMS),
-        (!spec.limits.is_default(), LIMITS),
-        (!spec.socket_protocol.is_default(), CONTROLLERS),
+        (policy.uncached, CACHE),
+        (policy.checksums || policy.scrub_interval.is_some(), CHECKSUMS),
+        (!policy.limits.is_default(), LIMITS),
+        (!policy.socket_protocol.is_default(), CONTROLLERS),
     ];
     check(level, &needs)
 }

@@ -196,7 +196,7 @@ impl State {
         match &revert.request.action {
             RevertAction::Discard => return Ok(Body::RevertVolume(revert).into()),
             RevertAction::To(snapshot) => {
-                (spec.source, spec.checksums) = (Some(snapshot.clone()), Some(spec.has_checksums()));
+                (spec.source, spec.settings.checksums) = (Some(snapshot.clone()), Some(spec.has_checksums()));
                 // A drain may have moved the data from the node that was asked for.
                 (spec.selector.node, spec.selector.preferred) = (None, Some(volume.placement.node.clone()));
             }

@@ -1,23 +1,22 @@
 //! Specification of a volume, changes to it, and the [`VolumePolicy`] within both.
 //!
-//! The settings of the policy are plain fields of [`VolumeSpec`] and [`VolumeChange`], because the raft log
-//! stores them so and clients write both types as literals. Only this file lists them. Each function here
-//! names every field or compares whole values, so a setting that is left out does not compile. Other code
-//! passes the policy on as one value (docs/develop/adding-a-volume-setting.md).
+//! Both types hold the settings as one [`PolicyPatch`] (docs/develop/adding-a-volume-setting.md). The raft
+//! log and request digests have its fields among their own, and last.
 
-use basalt_desired::{IoLimits, SocketProtocol, VolumePolicy};
+use basalt_desired::{PolicyPatch, VolumePolicy};
 use serde::{Deserialize, Serialize};
 
-use crate::command::FeatureLevel;
 use crate::ids::{Bytes, SnapshotName};
-use crate::old_levels;
 use crate::placement::Selector;
 use crate::replication::ReplicaPolicy;
 use crate::volume::{AllowedHosts, ReclaimPolicy};
 
 /// Specification of a volume. A literal that ends with `..VolumeSpec::default()` still compiles when a later
 /// release adds a setting.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+///
+/// The default is a thick volume with the default count of replicas, which no host may use. Its size is 0,
+/// which is refused: the caller sets it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSpec {
     /// Requested size, before rounding.
     pub size: Bytes,
@@ -50,74 +49,23 @@ pub struct VolumeSpec {
     /// Encryption at rest. Fixed at creation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
-    /// Exemption from the caches of its pools.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub uncached: bool,
-    /// Checksums of the data. In a request, `None` is the default for a new volume and no change for another.
-    /// A volume that exists has `Some(true)` or `None`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub checksums: Option<bool>,
-    /// Seconds between scrubs; 0 for no schedule, and `None` for the default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub scrub_interval: Option<u64>,
-    /// I/O limits.
-    #[serde(default, skip_serializing_if = "IoLimits::is_default")]
-    pub limits: IoLimits,
-    /// Protocol of its sockets for virtual machines.
-    #[serde(default, skip_serializing_if = "SocketProtocol::is_default")]
-    pub socket_protocol: SocketProtocol,
-    /// `writeCache: Unsafe`: a write may complete before it is durable. Otherwise all hosts write through.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub unsafe_write_cache: bool,
-}
-
-/// A thick volume with the default count of replicas, which no host may use. The size is 0, which is refused:
-/// the caller sets it.
-impl Default for VolumeSpec {
-    fn default() -> Self {
-        let VolumePolicy {
-            read_only,
-            iscsi,
-            uncached,
-            checksums: _,
-            scrub_interval,
-            scrub_request: _,
-            limits,
-            socket_protocol,
-            unsafe_write_cache,
-        } = VolumePolicy::default();
-        Self {
-            size: Bytes(0),
-            replicas: Self::REPLICAS_UNSTATED,
-            replicas_rise: false,
-            replica_policy: ReplicaPolicy::default(),
-            thin: false,
-            read_only,
-            iscsi,
-            uncached,
-            allowed_hosts: AllowedHosts::default(),
-            selector: Selector::default(),
-            reclaim: ReclaimPolicy::default(),
-            source: None,
-            encrypted: false,
-            checksums: None,
-            scrub_interval,
-            limits,
-            socket_protocol,
-            unsafe_write_cache,
-        }
-    }
+    /// Other settings that its nodes act on; read them through [`Self::policy`]. In a request, absent
+    /// `checksums` are the default for a new volume and no change for another. A volume that exists has
+    /// `Some(true)` or `None` there.
+    #[serde(flatten)]
+    pub settings: PolicyPatch,
 }
 
 impl VolumeSpec {
     /// Returns true if the volume has checksums, or is getting them.
     pub fn has_checksums(&self) -> bool {
-        self.checksums == Some(true)
+        self.settings.checksums == Some(true)
     }
 
-    /// Returns the seconds between scrubs; 0 for no schedule.
-    pub fn scrub_interval_seconds(&self) -> u64 {
-        self.scrub_interval.unwrap_or(VolumePolicy::SCRUB_INTERVAL_DEFAULT)
+    /// Replaces the request for checksums.
+    #[must_use]
+    pub fn with_checksums(self, checksums: Option<bool>) -> Self {
+        Self { settings: PolicyPatch { checksums, ..self.settings }, ..self }
     }
 
     /// Returns true for a thin restored volume. It shares the checksums of its snapshot, whatever is asked.
@@ -127,49 +75,19 @@ impl VolumeSpec {
 
     /// Returns the form in which a request is stored with a volume.
     pub(crate) fn stored(self, had_checksums: bool) -> Self {
-        Self { checksums: (had_checksums || self.has_checksums()).then_some(true), ..self }
+        let has_checksums = had_checksums || self.has_checksums();
+        self.with_checksums(has_checksums.then_some(true))
     }
 
     /// Returns the settings that the volume's nodes act on. A request for a scrub is no setting.
     pub fn policy(&self) -> VolumePolicy {
-        VolumePolicy {
-            read_only: self.read_only,
-            iscsi: self.iscsi,
-            uncached: self.uncached,
-            checksums: self.has_checksums(),
-            scrub_interval: self.scrub_interval,
-            limits: self.limits,
-            socket_protocol: self.socket_protocol,
-            unsafe_write_cache: self.unsafe_write_cache,
-            scrub_request: None,
-        }
+        VolumePolicy { read_only: self.read_only, iscsi: self.iscsi, ..self.settings.policy() }
     }
 
     /// Replaces all settings of the policy.
     #[must_use]
     pub fn with_policy(self, policy: VolumePolicy) -> Self {
-        let VolumePolicy {
-            read_only,
-            iscsi,
-            uncached,
-            checksums,
-            scrub_interval,
-            scrub_request: _,
-            limits,
-            socket_protocol,
-            unsafe_write_cache,
-        } = policy;
-        Self {
-            read_only,
-            iscsi,
-            uncached,
-            checksums: checksums.then_some(true),
-            scrub_interval,
-            limits,
-            socket_protocol,
-            unsafe_write_cache,
-            ..self
-        }
+        Self { read_only: policy.read_only, iscsi: policy.iscsi, settings: PolicyPatch::of(policy), ..self }
     }
 
     /// Merges a change into the specification. The result is not validated.
@@ -183,14 +101,10 @@ impl VolumeSpec {
             replicas,
             replica_policy,
             iscsi,
-            uncached,
-            checksums,
-            scrub_interval,
-            limits,
-            socket_protocol,
-            unsafe_write_cache,
+            settings,
         } = change;
-        let stated = |seconds| (seconds != VolumePolicy::SCRUB_INTERVAL_DEFAULT).then_some(seconds);
+        // A refusal of checksums is kept, because absent checksums are on for a new volume.
+        let checksums = settings.checksums.or(self.settings.checksums);
         Self {
             size: size.unwrap_or(self.size),
             replicas: replicas.unwrap_or(self.replicas),
@@ -198,12 +112,7 @@ impl VolumeSpec {
             replica_policy: replica_policy.unwrap_or(self.replica_policy),
             read_only: read_only.unwrap_or(self.read_only),
             iscsi: iscsi.unwrap_or(self.iscsi),
-            uncached: uncached.unwrap_or(self.uncached),
-            checksums: checksums.or(self.checksums),
-            scrub_interval: scrub_interval.map_or(self.scrub_interval, stated),
-            limits: limits.unwrap_or(self.limits),
-            socket_protocol: socket_protocol.unwrap_or(self.socket_protocol),
-            unsafe_write_cache: unsafe_write_cache.unwrap_or(self.unsafe_write_cache),
+            settings: PolicyPatch { checksums, ..self.settings.merged(settings) },
             allowed_hosts: allowed_hosts.unwrap_or(self.allowed_hosts),
             reclaim: reclaim.unwrap_or(self.reclaim),
             thin: self.thin,
@@ -218,6 +127,9 @@ impl VolumeSpec {
         fn changed<T: Clone + PartialEq>(present: &T, wanted: &T) -> Option<T> {
             (present != wanted).then(|| wanted.clone())
         }
+        // A clone keeps the checksums of its snapshot, whatever is asked.
+        let checksums =
+            wanted.settings.checksums.filter(|on| *on != self.has_checksums() && (*on || !self.is_clone()));
         VolumeChange {
             allowed_hosts: changed(&self.allowed_hosts, &wanted.allowed_hosts),
             reclaim: changed(&self.reclaim, &wanted.reclaim),
@@ -226,12 +138,7 @@ impl VolumeSpec {
             replicas: wanted.stated_replicas().filter(|count| Some(*count) != self.stated_replicas()),
             replica_policy: changed(&self.replica_policy, &wanted.replica_policy),
             iscsi: changed(&self.iscsi, &wanted.iscsi),
-            uncached: changed(&self.uncached, &wanted.uncached),
-            checksums: wanted.checksums.filter(|on| *on != self.has_checksums() && (*on || !self.is_clone())),
-            scrub_interval: changed(&self.scrub_interval_seconds(), &wanted.scrub_interval_seconds()),
-            limits: changed(&self.limits, &wanted.limits),
-            socket_protocol: changed(&self.socket_protocol, &wanted.socket_protocol),
-            unsafe_write_cache: changed(&self.unsafe_write_cache, &wanted.unsafe_write_cache),
+            settings: PolicyPatch { checksums, ..self.settings.change_to(wanted.settings) },
         }
     }
 
@@ -271,24 +178,16 @@ pub struct VolumeChange {
     /// Export by iSCSI, in addition to NVMe.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iscsi: Option<bool>,
-    /// Exemption from the caches of its pools.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub uncached: Option<bool>,
-    /// Checksums of the data. They cannot be turned off.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub checksums: Option<bool>,
-    /// Seconds between scrubs; 0 for no schedule.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub scrub_interval: Option<u64>,
-    /// I/O limits. They replace all present ones.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub limits: Option<IoLimits>,
-    /// Protocol of its sockets for virtual machines.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub socket_protocol: Option<SocketProtocol>,
-    /// `writeCache: Unsafe`: a write may complete before it is durable.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unsafe_write_cache: Option<bool>,
+    /// Other settings that its nodes act on. Limits replace all present ones, and checksums cannot be turned
+    /// off.
+    #[serde(flatten)]
+    pub settings: PolicyPatch,
+}
+
+impl From<PolicyPatch> for VolumeChange {
+    fn from(settings: PolicyPatch) -> Self {
+        Self { settings, ..Self::default() }
+    }
 }
 
 impl VolumeChange {
@@ -297,68 +196,35 @@ impl VolumeChange {
         VolumeSpec::default().change_to(&VolumeSpec::default().with_policy(policy))
     }
 
-    /// Returns the default policy with this change merged into it.
-    pub fn to_policy(&self) -> VolumePolicy {
-        VolumeSpec::default().merged(self.clone()).policy()
-    }
-
     /// Splits the change into one change per field. Access comes first, and fields that need space last.
     pub fn split(self) -> impl Iterator<Item = Self> {
-        let Self {
-            allowed_hosts,
-            reclaim,
-            size,
-            read_only,
-            replicas,
-            replica_policy,
-            iscsi,
-            uncached,
-            checksums,
-            scrub_interval,
-            limits,
-            socket_protocol,
-            unsafe_write_cache,
-        } = self;
-        let fields = [
+        let Self { allowed_hosts, reclaim, size, read_only, replicas, replica_policy, iscsi, mut settings } =
+            self;
+        let checksums = settings.checksums.take();
+        let first = [
             Self { allowed_hosts, ..Self::default() },
             Self { read_only, ..Self::default() },
             Self { iscsi, ..Self::default() },
-            Self { socket_protocol, ..Self::default() },
-            Self { unsafe_write_cache, ..Self::default() },
-            Self { uncached, ..Self::default() },
-            Self { limits, ..Self::default() },
+        ];
+        let last = [
             Self { reclaim, ..Self::default() },
             Self { replica_policy, ..Self::default() },
-            Self { scrub_interval, ..Self::default() },
-            Self { checksums, ..Self::default() },
+            Self::from(PolicyPatch { checksums, ..PolicyPatch::default() }),
             Self { replicas, ..Self::default() },
             Self { size, ..Self::default() },
         ];
-        fields.into_iter().filter(|field| *field != Self::default())
+        let fields = first.into_iter().chain(settings.split().map(Self::from)).chain(last);
+        fields.filter(|field| *field != Self::default())
     }
-}
-
-/// Returns the feature level that the settings in use need.
-pub(crate) fn feature_level(policy: VolumePolicy) -> FeatureLevel {
-    let VolumePolicy {
-        read_only: _,
-        iscsi: _,
-        uncached: _,
-        checksums: _,
-        scrub_interval: _,
-        scrub_request: _,
-        limits: _,
-        socket_protocol: _,
-        unsafe_write_cache,
-    } = policy;
-    if unsafe_write_cache { FeatureLevel::WRITE_CACHE } else { old_levels::FIRST }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use basalt_desired::{IoLimits, SocketProtocol};
+
     use super::*;
 
-    /// Policy in which no setting has its default.
+    /// Policy with settings of every kind, none at its default.
     pub(crate) fn full_policy() -> VolumePolicy {
         VolumePolicy {
             read_only: true,
@@ -369,20 +235,42 @@ pub(crate) mod tests {
             limits: IoLimits::new([1000, 2000, 3000, 4 << 30, 5 << 30, 6 << 30], 7),
             socket_protocol: SocketProtocol::VfioUser,
             unsafe_write_cache: true,
-            scrub_request: None,
+            ..VolumePolicy::default()
         }
     }
 
     #[test]
     fn a_policy_survives_a_specification_and_a_change() {
         assert_eq!(VolumeSpec::default().with_policy(full_policy()).policy(), full_policy());
-        assert_eq!(VolumeChange::of_policy(full_policy()).to_policy(), full_policy());
+        assert_eq!(
+            VolumeSpec::default().merged(VolumeChange::of_policy(full_policy())).policy(),
+            full_policy()
+        );
         assert_eq!(VolumeChange::of_policy(VolumePolicy::default()), VolumeChange::default());
+    }
+
+    /// Request digests are taken of this text.
+    #[test]
+    fn settings_keep_their_stored_names_and_order() {
+        let tail = concat!(
+            r#""uncached":true,"checksums":true,"scrub_interval":0,"limits":{"iops":1000,"read_iops":2000,"#,
+            r#""write_iops":3000,"bandwidth":4294967296,"read_bandwidth":5368709120,"#,
+            r#""write_bandwidth":6442450944,"burst_seconds":7},"socket_protocol":"vfio_user","#,
+            r#""unsafe_write_cache":true}"#,
+        );
+        let spec = VolumeSpec { encrypted: true, ..VolumeSpec::default().with_policy(full_policy()) };
+        let text = serde_json::to_string(&spec).unwrap();
+        assert!(text.ends_with(&format!(r#""encrypted":true,{tail}"#)), "{text}");
+        assert_eq!(serde_json::from_str::<VolumeSpec>(&text).unwrap(), spec);
+        let head = r#"{"allowed_hosts":null,"reclaim":null,"size":null,"read_only":true,"iscsi":true,"#;
+        let change = VolumeChange::of_policy(full_policy());
+        assert_eq!(serde_json::to_string(&change).unwrap(), format!("{head}{tail}"));
+        assert_eq!(change.settings.level(), crate::FeatureLevel::WRITE_CACHE.0);
     }
 
     #[test]
     fn each_setting_can_be_set_and_reset_alone_and_nodes_hear_of_it() {
-        let plain = VolumeSpec { checksums: Some(false), ..VolumeSpec::default() };
+        let plain = VolumeSpec::default().with_checksums(Some(false));
         let full = VolumeSpec::default().with_policy(full_policy());
         for (mut spec, wanted) in [(plain.clone(), &full), (full.clone(), &plain)] {
             for change in spec.change_to(wanted).split() {

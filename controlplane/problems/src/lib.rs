@@ -39,7 +39,7 @@ pub use owners::{Owner, Owners};
 pub use records::Records;
 pub use share::Share;
 pub use subject::Subject;
-pub use words::{by_cause, checksum_state, phase, plain, printable, relative, some_of};
+pub use words::{by_cause, checksum_state, phase, plain, printable, relative, scrub_schedule, some_of};
 
 /// Default age at which unfinished work counts as stuck.
 pub const STUCK_AFTER: RunningTime = RunningTime(5 * 60_000);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use basalt_model::{Integrity, IntegrityState, RunningTime, VolumeState};
+use basalt_model::{Integrity, IntegrityState, RunningTime, VolumeSpec, VolumeState};
 use jiff::Timestamp;
 
 /// Names that a sentence lists; it counts the others.
@@ -25,6 +25,14 @@ pub fn phase(state: &VolumeState) -> &'static str {
 /// and not that a scrub has read it.
 pub fn checksum_state(integrity: &Integrity) -> &'static str {
     if integrity.state == IntegrityState::Verified { "Complete" } else { integrity.state.as_str() }
+}
+
+/// Returns how often a volume is scrubbed.
+pub fn scrub_schedule(spec: &VolumeSpec) -> String {
+    match spec.policy().scrub_seconds() {
+        0 => "only on request".to_owned(),
+        seconds => format!("every {}", RunningTime(seconds.saturating_mul(1_000)).in_words()),
+    }
 }
 
 /// Replaces the links in Markdown by their texts.

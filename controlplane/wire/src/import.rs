@@ -70,7 +70,7 @@ mod tests {
     fn imports_round_trip_and_a_short_check_value_is_refused() {
         let request = ImportRequest {
             volume: "db".parse().unwrap(),
-            spec: VolumeSpec { size: Bytes(4 << 20), checksums: Some(false), ..VolumeSpec::default() },
+            spec: VolumeSpec { size: Bytes(4 << 20), ..VolumeSpec::default().with_checksums(Some(false)) },
             size: Bytes(2 << 20),
             block_size: 512,
             data: Bytes(3),

@@ -4,7 +4,7 @@
 //! its default. So the message is converted to and from a [`VolumeChange`], and a whole policy is the change
 //! that leads to it from the default.
 
-use basalt_model::{IoLimits, SocketProtocol, VolumeChange, VolumePolicy};
+use basalt_model::{IoLimits, PolicyPatch, SocketProtocol, VolumeChange, VolumePolicy, VolumeSpec};
 use basalt_proto::api;
 
 use crate::WireError;
@@ -24,7 +24,7 @@ impl PolicyFields {
     /// Encodes a whole policy.
     pub(crate) fn of(policy: VolumePolicy) -> Self {
         let scrub_request = policy.scrub_request;
-        let mut fields = Self::encode(VolumeChange::of_policy(policy));
+        let mut fields = Self::encode(&VolumeChange::of_policy(policy));
         if scrub_request.is_some() {
             fields.policy.get_or_insert_default().scrub_request = scrub_request;
         }
@@ -34,65 +34,75 @@ impl PolicyFields {
     /// Decodes a whole policy.
     pub(crate) fn into_policy(self) -> Result<VolumePolicy, WireError> {
         let scrub_request = self.policy.and_then(|policy| policy.scrub_request);
-        Ok(VolumePolicy { scrub_request, ..self.decode()?.to_policy() })
+        Ok(VolumePolicy { scrub_request, ..VolumeSpec::default().merged(self.decode()?).policy() })
     }
 
     /// Encodes the settings of the policy in a change.
-    pub(crate) fn encode(change: VolumeChange) -> Self {
-        let VolumeChange {
-            read_only,
-            iscsi,
-            uncached,
-            checksums,
-            scrub_interval,
-            limits,
-            socket_protocol,
-            unsafe_write_cache,
-            allowed_hosts: _,
-            reclaim: _,
-            size: _,
-            replicas: _,
-            replica_policy: _,
-        } = change;
-        let mut policy = api::VolumePolicy {
-            read_only,
-            iscsi,
-            uncached,
-            checksums,
-            scrub_interval_seconds: scrub_interval,
-            scrub_request: None,
-            limits: limits.map(encode_limits),
-            socket_protocol: socket_protocol.map(encode_protocol),
-            unsafe_write_cache,
-        };
-        let (read_only, iscsi) = (policy.read_only.take(), policy.iscsi.take());
-        Self { policy: (policy != api::VolumePolicy::default()).then_some(policy), read_only, iscsi }
+    pub(crate) fn encode(change: &VolumeChange) -> Self {
+        let policy = (change.settings != PolicyPatch::default()).then(|| encode_patch(change.settings));
+        Self { policy, read_only: change.read_only, iscsi: change.iscsi }
     }
 
     /// Decodes the settings, as a change of nothing else.
     pub(crate) fn decode(self) -> Result<VolumeChange, WireError> {
-        let api::VolumePolicy {
-            read_only,
-            iscsi,
-            uncached,
-            checksums,
-            scrub_interval_seconds,
-            scrub_request: _,
-            limits,
-            socket_protocol,
-            unsafe_write_cache,
-        } = self.policy.unwrap_or_default();
-        Ok(VolumeChange {
-            read_only: read_only.or(self.read_only),
-            iscsi: iscsi.or(self.iscsi),
-            uncached,
-            checksums,
-            scrub_interval: scrub_interval_seconds,
-            limits: limits.map(decode_limits),
-            socket_protocol: socket_protocol.map(decode_protocol).transpose()?,
-            unsafe_write_cache,
-            ..VolumeChange::default()
-        })
+        let policy = self.policy.unwrap_or_default();
+        let (read_only, iscsi) = (policy.read_only.or(self.read_only), policy.iscsi.or(self.iscsi));
+        Ok(VolumeChange { read_only, iscsi, ..VolumeChange::from(decode_patch(policy)?) })
+    }
+}
+
+macro_rules! define_conversions {
+    ($($name:ident: $type:ty = $default:expr, proto $proto:ident, level $level:literal;)+) => {
+        fn encode_patch(patch: PolicyPatch) -> api::VolumePolicy {
+            api::VolumePolicy {
+                $($proto: patch.$name.map(SentAs::encode),)+
+                read_only: None,
+                iscsi: None,
+                scrub_request: None,
+            }
+        }
+
+        fn decode_patch(message: api::VolumePolicy) -> Result<PolicyPatch, WireError> {
+            Ok(PolicyPatch { $($name: message.$proto.map(<$type as SentAs<_>>::decode).transpose()?),+ })
+        }
+    };
+}
+
+basalt_desired::policy_settings!(define_conversions);
+
+/// Type of a setting whose field in the message has the type `W`.
+trait SentAs<W>: Sized {
+    fn encode(self) -> W;
+    fn decode(field: W) -> Result<Self, WireError>;
+}
+
+impl<T> SentAs<T> for T {
+    fn encode(self) -> T {
+        self
+    }
+
+    fn decode(field: T) -> Result<Self, WireError> {
+        Ok(field)
+    }
+}
+
+impl SentAs<i32> for SocketProtocol {
+    fn encode(self) -> i32 {
+        encode_protocol(self)
+    }
+
+    fn decode(field: i32) -> Result<Self, WireError> {
+        decode_protocol(field)
+    }
+}
+
+impl SentAs<api::IoLimits> for IoLimits {
+    fn encode(self) -> api::IoLimits {
+        encode_limits(self)
+    }
+
+    fn decode(field: api::IoLimits) -> Result<Self, WireError> {
+        Ok(decode_limits(field))
     }
 }
 
@@ -136,7 +146,8 @@ pub(crate) fn decode_limits(limits: api::IoLimits) -> IoLimits {
 pub(crate) mod tests {
     use super::*;
 
-    /// Policy in which no setting has its default.
+    /// Policy with settings of every kind, none at its default.
+    #[allow(clippy::needless_update, reason = "a new setting needs no edit here")]
     pub(crate) fn full_policy() -> VolumePolicy {
         VolumePolicy {
             read_only: true,
@@ -148,6 +159,7 @@ pub(crate) mod tests {
             limits: IoLimits::new([1, 2, 3, 4, 5, 6], 7),
             socket_protocol: SocketProtocol::VhostScsi,
             unsafe_write_cache: true,
+            ..VolumePolicy::default()
         }
     }
 
@@ -168,8 +180,8 @@ pub(crate) mod tests {
     #[test]
     fn removing_the_limits_differs_from_leaving_them() {
         for limits in [None, Some(IoLimits::default())] {
-            let change = VolumeChange { limits, ..VolumeChange::default() };
-            assert_eq!(PolicyFields::encode(change.clone()).decode(), Ok(change));
+            let change = VolumeChange::from(PolicyPatch { limits, ..PolicyPatch::default() });
+            assert_eq!(PolicyFields::encode(&change).decode(), Ok(change));
         }
     }
 
@@ -177,7 +189,7 @@ pub(crate) mod tests {
     fn the_older_settings_are_sent_where_earlier_releases_read_them() {
         let change = VolumeChange { read_only: Some(true), iscsi: Some(false), ..VolumeChange::default() };
         let sent = PolicyFields { policy: None, read_only: Some(true), iscsi: Some(false) };
-        assert_eq!(PolicyFields::encode(change), sent);
+        assert_eq!(PolicyFields::encode(&change), sent);
     }
 
     #[test]

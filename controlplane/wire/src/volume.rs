@@ -163,8 +163,9 @@ pub(super) fn decode_placement(placement: api::VolumePlacement) -> Result<Placem
 
 /// Encodes the specification of a volume.
 pub fn encode_spec(spec: &VolumeSpec) -> api::VolumeSpec {
-    let settings = VolumeChange { checksums: spec.checksums, ..VolumeChange::of_policy(spec.policy()) };
-    let PolicyFields { policy, read_only, iscsi } = PolicyFields::encode(settings);
+    let mut stated = VolumeChange::of_policy(spec.policy());
+    stated.settings.checksums = spec.settings.checksums;
+    let PolicyFields { policy, read_only, iscsi } = PolicyFields::encode(&stated);
     api::VolumeSpec {
         size_bytes: spec.size.0,
         replicas: spec.replicas.into(),
@@ -220,7 +221,7 @@ pub fn encode_change(
     name: &VolumeName,
     change: &VolumeChange,
 ) -> api::UpdateVolumeRequest {
-    let PolicyFields { policy, read_only, iscsi } = PolicyFields::encode(change.clone());
+    let PolicyFields { policy, read_only, iscsi } = PolicyFields::encode(change);
     api::UpdateVolumeRequest {
         context,
         name: name.to_string(),
@@ -541,7 +542,7 @@ mod tests {
     #[test]
     fn a_refusal_of_checksums_differs_from_the_default() {
         for checksums in [None, Some(false), Some(true)] {
-            let spec = VolumeSpec { checksums, ..VolumeSpec::default() };
+            let spec = VolumeSpec::default().with_checksums(checksums);
             assert_eq!(decode_spec(encode_spec(&spec)).unwrap(), spec);
         }
     }

@@ -6,8 +6,8 @@
 //!
 //! Daemons keep the newest [`DesiredNode`] as JSON in their data directory. A field therefore keeps its
 //! stored name, and a new one has a default. [`Reservation`], [`Listener`], [`Cores`], [`NvmeReport`],
-//! [`CacheMode`], [`CacheState`], [`IoLimits`], [`PoolHealth`], [`DiskHealth`] and [`SpaceReport`] are also
-//! stored in the raft log.
+//! [`CacheMode`], [`CacheState`], [`IoLimits`], [`PolicyPatch`], [`PoolHealth`], [`DiskHealth`] and
+//! [`SpaceReport`] are also stored in the raft log.
 
 mod cache;
 mod claim;
@@ -38,7 +38,7 @@ pub use node::{
     Transport, TrashedVolume,
 };
 pub use nvme::{DiskDriver, InvalidNvmeName, NvmeController, NvmeHealth, NvmeName, NvmeReport};
-pub use policy::VolumePolicy;
+pub use policy::{PolicyPatch, VolumePolicy};
 pub use replication::{
     DesiredReplica, DesiredReplication, LinkKey, MirrorPhase, MirrorReport, ReplicaReport, ReplicaRole,
     SetRequest, StoredSet, UnlistedReplica,

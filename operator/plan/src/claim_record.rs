@@ -174,12 +174,13 @@ impl ClaimRecord {
         let VolumeSettings { mut annotations, mut labels, .. } = self.volume;
         labels.retain(|key, _| !DRIVER_KEYS.contains(&key.as_str()));
         let persistent = self.binding.as_ref().map(|binding| &binding.spec);
+        let limits = volume.policy().limits;
         let saved = SavedSettings {
             class: persistent.and_then(|spec| spec.storage_class_name.clone()),
             access_modes: persistent.and_then(|spec| spec.access_modes.clone()).unwrap_or_default(),
             claim_labels: self.claim_labels,
             labels,
-            limits: crds::limits::Limits::of(volume.limits.rates(), volume.limits.burst_seconds),
+            limits: crds::limits::Limits::of(limits.rates(), limits.burst_seconds),
             replicas: volume.stated_replicas(),
         };
         if saved != SavedSettings::default() {
@@ -225,23 +226,16 @@ impl VolumeSettings {
         });
         let topology = json!({"node": selector.node, "pool": selector.pool, "poolLabels": selector.labels});
         let has_topology = selector.node.is_some() || selector.pool.is_some() || !selector.labels.is_empty();
-        let scrub_interval = spec.scrub_interval.map(|seconds| match seconds {
-            0 => "never".to_owned(),
-            _ => format!("{seconds}s"),
-        });
-        BTreeMap::from([
+        let mut fields = crate::settings::fields(spec.settings);
+        fields.extend([
             ("replication", json!((!policy.is_default()).then_some(replication))),
             ("readOnly", json!(spec.read_only)),
-            ("cache", json!(spec.uncached.then_some(false))),
-            ("writeCache", json!(spec.unsafe_write_cache.then_some(crds::volume::WriteCache::Unsafe))),
-            ("checksums", json!(spec.checksums)),
-            ("scrubInterval", json!(scrub_interval)),
-            ("limits", json!(crds::limits::Limits::of(spec.limits.rates(), spec.limits.burst_seconds))),
             ("transport", json!(if spec.iscsi { "iscsi" } else { "tcp" })),
             ("topology", json!(has_topology.then_some(topology))),
             ("preferredNode", json!(selector.preferred)),
             ("trashRetention", json!(self.trash_retention)),
-        ])
+        ]);
+        fields
     }
 
     /// Returns an object that owns `volume` and asks for no change of it. Only the nodes for which `stays` is

@@ -43,6 +43,7 @@ mod removal;
 mod replicas;
 mod revert;
 pub mod schedule;
+pub mod settings;
 mod snapshot;
 mod snapshot_status;
 mod sockets;

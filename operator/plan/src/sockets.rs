@@ -84,7 +84,7 @@ pub(crate) fn condition(
             Some(ConditionReason { name, message }) => {
                 Some(ConditionReason::new(name, format!("node {node}: {message}")))
             }
-            None if present.spec.socket_protocol != wanted => Some(ConditionReason::new(
+            None if present.spec.policy().socket_protocol != wanted => Some(ConditionReason::new(
                 "Applying",
                 "spec.transport is not in effect yet: the condition Synced says why",
             )),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{AddrParseError, SocketAddr};
 use std::num::TryFromIntError;
 
-use basalt_crds::limits::{InvalidRate, Limits, parse_rate};
+use basalt_crds::limits::InvalidRate;
 use basalt_crds::nvme::DiskDriver;
 use basalt_crds::replication::ReplicationDefaults;
 use basalt_crds::storage_node::{CoreSet, Pool, PoolLayout, StorageNodeSpec, Transport};
@@ -92,9 +92,16 @@ pub enum InvalidSpec {
     /// A time until replacement.
     #[error("spec.replication.replaceAfter: {0}")]
     ReplaceAfter(InvalidTime),
-    /// A time between scrubs.
-    #[error("spec.scrubInterval: {0:?} is not a time between scrubs: write one such as 24h or 7d, or never")]
-    ScrubInterval(String),
+    /// A setting of the policy.
+    #[error("spec.{field}: {value:?} is not {wanted}")]
+    Setting {
+        /// Name of the field.
+        field: &'static str,
+        /// Value of the field.
+        value: String,
+        /// Kind of value that the field takes, with an example.
+        wanted: &'static str,
+    },
     /// The spelling of a limit, with the name of its field.
     #[error("spec.limits.{0}: {1}")]
     Rate(&'static str, InvalidRate),
@@ -181,9 +188,10 @@ pub fn volume_spec(spec: &VolumeSpec) -> Result<model::VolumeSpec, InvalidSpec> 
             .as_ref()
             .map(|source| named("spec.source.snapshot", SnapshotName::new(source.snapshot.as_str())))
             .transpose()?,
-        // A policy cannot tell an absent value from false.
-        checksums: spec.checksums,
-        ..model::VolumeSpec::default().with_policy(volume_policy(spec)?)
+        // A policy cannot tell absent checksums from refused ones.
+        ..model::VolumeSpec::default()
+            .with_policy(crate::settings::policy(spec)?)
+            .with_checksums(spec.checksums)
     })
 }
 
@@ -191,42 +199,6 @@ pub fn volume_spec(spec: &VolumeSpec) -> Result<model::VolumeSpec, InvalidSpec> 
 pub(crate) fn replica_count(value: i32) -> Result<u8, InvalidSpec> {
     let count = std::num::NonZeroI32::try_from(value).and_then(std::num::NonZeroU8::try_from);
     count.map(u8::from).map_err(|source| InvalidSpec::Replicas { value, source })
-}
-
-/// Settings of a `Volume` that its nodes act on.
-fn volume_policy(spec: &VolumeSpec) -> Result<model::VolumePolicy, InvalidSpec> {
-    Ok(model::VolumePolicy {
-        read_only: spec.read_only,
-        iscsi: spec.transport == basalt_crds::volume::Transport::Iscsi,
-        uncached: spec.cache == Some(false),
-        checksums: spec.checksums == Some(true),
-        scrub_interval: spec.scrub_interval.as_deref().map(scrub_seconds).transpose()?,
-        scrub_request: None,
-        limits: spec.limits.as_ref().map(io_limits).transpose()?.unwrap_or_default(),
-        socket_protocol: crate::sockets::protocol(spec.transport),
-        unsafe_write_cache: spec.write_cache == Some(basalt_crds::volume::WriteCache::Unsafe),
-    })
-}
-
-fn io_limits(asked: &Limits) -> Result<model::IoLimits, InvalidSpec> {
-    let mut rates = [0; 6];
-    for ((rate, given), field) in rates.iter_mut().zip(asked.rates()).zip(model::IoLimits::NAMES) {
-        if let Some(given) = given {
-            *rate = parse_rate(&given.to_string()).map_err(|error| InvalidSpec::Rate(field, error))?;
-        }
-    }
-    let burst = asked.burst.as_ref().map_or_else(|| "0".to_owned(), ToString::to_string);
-    let Ok(model::RunningTime(burst_ms)) = burst.parse() else { return Err(InvalidSpec::Burst(burst)) };
-    let limits = model::IoLimits::new(rates, u32::try_from(burst_ms / 1000).unwrap_or(u32::MAX));
-    limits.check().map(|()| limits).map_err(InvalidSpec::Limits)
-}
-
-fn scrub_seconds(text: &str) -> Result<u64, InvalidSpec> {
-    match text.parse() {
-        _ if text == "never" => Ok(0),
-        Ok(model::RunningTime(ms @ 1..)) => Ok(ms / 1000),
-        _ => Err(InvalidSpec::ScrubInterval(text.to_owned())),
-    }
 }
 
 /// Returns the cluster's `present` rules for repairs, with the fields that a `StorageCluster` sets.

@@ -289,8 +289,7 @@ fn create_volume(number: u32, rack: u64) -> Result<Mutation> {
         selector: Selector { labels: [("rack".to_owned(), rack.to_string())].into(), ..Selector::default() },
         reclaim: Default::default(),
         source: None,
-        checksums: Some(false),
-        ..VolumeSpec::default()
+        ..VolumeSpec::default().with_checksums(Some(false))
     };
     let uid = format!("{number:036}");
     Ok(Mutation::CreateVolume {

@@ -114,8 +114,7 @@ impl Run {
             selector: Selector::default(),
             reclaim: ReclaimPolicy::Delete,
             source: None,
-            checksums: Some(false),
-            ..VolumeSpec::default()
+            ..VolumeSpec::default().with_checksums(Some(false))
         };
         let name = VolumeName::new("moving").expect("a valid name");
         let create = Mutation::CreateVolume { name, uid: None, adopt: None, spec };

@@ -109,8 +109,7 @@ impl Cluster {
                     selector: Selector::default(),
                     reclaim: ReclaimPolicy::Delete,
                     source: None,
-                    checksums: Some(false),
-                    ..VolumeSpec::default()
+                    ..VolumeSpec::default().with_checksums(Some(false))
                 },
             });
         }
@@ -271,8 +270,7 @@ fn a_life_of_snapshots() -> Vec<Mutation> {
         selector: Selector::default(),
         reclaim: ReclaimPolicy::Delete,
         source,
-        checksums: Some(false),
-        ..VolumeSpec::default()
+        ..VolumeSpec::default().with_checksums(Some(false))
     };
     let create =
         |name: VolumeName, spec: VolumeSpec| Mutation::CreateVolume { name, uid: uid(), adopt: None, spec };

@@ -247,12 +247,12 @@ fn flags_turn_checksums_on_but_not_off() {
 #[test]
 fn a_limit_that_is_left_out_stays() {
     let mut volume = a_volume();
-    volume.spec.limits = basalt_model::IoLimits::new([500, 0, 0, 20 << 20, 0, 0], 90);
+    volume.spec.settings.limits = Some(basalt_model::IoLimits::new([500, 0, 0, 20 << 20, 0, 0], 90));
     let after = |spec: &str| {
         let after = volume::change(&applied("Volume", spec), &volume).unwrap().after;
-        basalt_plan::volume_spec(&serde_json::from_value(after).unwrap()).unwrap().limits
+        basalt_plan::volume_spec(&serde_json::from_value(after).unwrap()).unwrap().policy().limits
     };
-    assert_eq!(after("{}"), volume.spec.limits);
+    assert_eq!(after("{}"), volume.spec.policy().limits);
     assert_eq!(after("{limits: {iops: null, readIops: 2k}}").rates(), [0, 2000, 0, 20 << 20, 0, 0]);
     assert!(after("{limits: null}").is_default());
 }
@@ -263,7 +263,7 @@ fn sockets_keep_their_nodes_and_their_protocol_until_those_are_changed() {
     let spec = json!({ "size": "1Gi", "transport": "vhost-scsi", "vhost": { "nodes": ["a"] } });
     let object = basalt_crds::Volume::new("v", serde_json::from_value(spec).unwrap());
     volume.attachments.attached.extend(basalt_plan::socket_attachments(&object, None));
-    volume.spec.socket_protocol = basalt_model::SocketProtocol::VhostScsi;
+    volume.spec.settings.socket_protocol = Some(basalt_model::SocketProtocol::VhostScsi);
     for (spec, transport, nodes) in [
         ("{}", "vhost-scsi", json!(["a"])),
         ("{transport: vfio-user}", "vfio-user", json!(["a"])),

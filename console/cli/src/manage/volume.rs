@@ -10,6 +10,7 @@ use basalt_model::{
     Attachment, AttachmentChange, Mutation, ReclaimPolicy, RunningTime, Volume, VolumeChange, VolumeId,
     VolumeName, VolumeSpec, VolumeState,
 };
+use basalt_plan::settings;
 use serde_json::{Value, json};
 
 use super::lookup::Lookup;
@@ -126,7 +127,7 @@ pub(super) fn change(request: &Request, volume: &Volume) -> anyhow::Result<Step>
     ensure!(asked >= has || request.allows_removal, "it has {has} replicas; {asked} needs --allow-removal");
     let change = volume.spec.change_to(&spec);
     ensure!(
-        change.checksums != Some(false),
+        change.settings.checksums != Some(false),
         "spec.checksums cannot be turned off: create a volume without them and copy into it"
     );
     let sockets = basalt_plan::socket_attachments(&wanted, Some(volume)).into_iter().collect();
@@ -212,33 +213,20 @@ pub(super) fn document(spec: &VolumeSpec, sockets: &BTreeSet<Attachment>) -> Val
     let VolumeSpec { size, replica_policy, thin, read_only, iscsi, allowed_hosts, .. } = spec;
     let unless_empty = |fields: Value| Some(present(fields)).filter(|fields| *fields != json!({}));
     let nodes: Vec<_> = sockets.iter().map(|socket| &socket.node).collect();
-    let (protocol, has_sockets) = (spec.socket_protocol, !nodes.is_empty());
-    // `in_words` keeps only the two largest units.
-    let exact = |time: RunningTime| {
-        let words = time.in_words().replace(' ', "");
-        if words.parse() == Ok(time) { words } else { format!("{}s", time.0 / 1_000) }
-    };
-    present(json!({
+    let (protocol, has_sockets) = (spec.policy().socket_protocol, !nodes.is_empty());
+    let mut document = json!({
         "size": format_bytes(size.0),
         "replicas": spec.stated_replicas(),
         "thin": thin,
         "encrypted": spec.encrypted.then_some(true),
         "readOnly": read_only,
-        "cache": spec.uncached.then_some(false),
-        "writeCache": spec.unsafe_write_cache.then_some("Unsafe"),
-        "checksums": spec.checksums,
-        "limits": crds::limits::Limits::of(spec.limits.rates(), spec.limits.burst_seconds),
-        "scrubInterval": spec.scrub_interval.map(|seconds| match seconds {
-            0 => "never".to_owned(),
-            _ => exact(RunningTime(seconds.saturating_mul(1_000))),
-        }),
         "transport": if has_sockets { protocol.transport() } else if *iscsi { "iscsi" } else { "tcp" },
         "vhost": has_sockets.then(|| json!({ "nodes": nodes })),
         "allowedHosts": allowed_hosts,
         "replication": unless_empty(json!({
             "spreadLabel": replica_policy.spread_label,
             "followPod": replica_policy.follow_pod.then_some(true),
-            "replaceAfter": replica_policy.replace_after.map(exact),
+            "replaceAfter": replica_policy.replace_after.map(settings::exact_time),
             "rebuildBandwidth": replica_policy.rebuild_bandwidth.map(|limit| format_bytes(limit.0)),
         })),
         "topology": unless_empty(json!({
@@ -252,7 +240,11 @@ pub(super) fn document(spec: &VolumeSpec, sockets: &BTreeSet<Attachment>) -> Val
             ReclaimPolicy::Retain => "Retain",
         },
         "source": spec.source.as_ref().map(|snapshot| json!({ "snapshot": snapshot })),
-    }))
+    });
+    for (field, value) in settings::fields(spec.settings) {
+        document[field] = value;
+    }
+    present(document)
 }
 
 impl Work {
@@ -373,7 +365,7 @@ pub(super) fn unready(volume: &Volume, counts_replicas: bool) -> anyhow::Result<
             && volume
                 .sockets
                 .get(&socket.node)
-                .is_some_and(|seen| seen.listens_by(volume.spec.socket_protocol))
+                .is_some_and(|seen| seen.listens_by(volume.spec.policy().socket_protocol))
     };
     Ok(volume.attachments.all().find(|socket| !is_open(socket)).map(|Attachment { node, .. }| {
         let problem = volume.sockets.get(node).and_then(|seen| seen.problem.as_ref());

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use basalt_model::{AnaState, ReplicaView, RunningTime, Timestamp, Volume, VolumeState};
-use basalt_problems::{Object, Share, checksum_state};
+use basalt_model::{AnaState, ReplicaView, Timestamp, Volume, VolumeState};
+use basalt_problems::{Object, Share, checksum_state, scrub_schedule};
 use maud::{Markup, html};
 
 use super::activities::of_volume;
@@ -120,7 +120,7 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
         (cards_of(state, "volume", name))
         (summary(state, volume))
         @if let Some(share) = share(state, volume) { section { h2 { "Share" } (share_facts(share)) } }
-        @if !volume.spec.limits.is_none() { section { h2 { "I/O limits" } (limits(state, volume)) } }
+        @if !volume.spec.policy().limits.is_none() { section { h2 { "I/O limits" } (limits(state, volume)) } }
         (charts(&state.stats, |frame| frame.volume(volume.id, volume.placement.node.as_str())))
         div.columns.even {
             section { h2 { "Replicas" } (table(&["Node", "Pool", "State"], replicas, "It has no replica.")) }
@@ -362,7 +362,7 @@ fn summary(state: &State, volume: &Volume) -> Markup {
         @if spec.allowed_hosts.any() { "any host" } @else { (counted(volume.named_hosts(), "named host")) }
         small {
             (counted(volume.attachments.attached.len(), "attached node")) @if spec.read_only { ", read-only" }
-            @if spec.unsafe_write_cache { ", unsafe write cache" }
+            @if spec.policy().unsafe_write_cache { ", unsafe write cache" }
         }
     };
     let kind = if spec.thin { "thin" } else { "thick" };
@@ -395,8 +395,9 @@ fn limits(state: &State, volume: &Volume) -> Markup {
         },
         Some(_) => html! { "not throttled" },
     };
-    let limits =
-        limit_words(&volume.spec.limits).into_iter().map(|(title, value)| (title, html! { (value) }));
+    let limits = limit_words(&volume.spec.policy().limits)
+        .into_iter()
+        .map(|(title, value)| (title, html! { (value) }));
     facts(&limits.chain([("Now", now)]).collect::<Vec<_>>())
 }
 
@@ -416,15 +417,11 @@ fn integrity(volume: &Volume) -> Markup {
         (integrity.scrubbed_at.map_or("none yet".to_owned(), |at| ago(at.0)))
         @if integrity.is_overdue(Timestamp(now_ms())) { " " (badge("Overdue")) }
     };
-    let schedule = match volume.spec.scrub_interval_seconds() {
-        0 => "only on request".to_owned(),
-        seconds => format!("every {}", RunningTime(seconds.saturating_mul(1_000)).in_words()),
-    };
     let scrub = html! {
         @if let Some(percent) = integrity.scrub_percent { div.meter { (progress(percent)) } }
         @else if integrity.scrub_requested { "requested" }
         @else { "not running" }
-        small { (schedule) }
+        small { (scrub_schedule(&volume.spec)) }
     };
     facts(&[
         ("Checksums", state),
@@ -476,7 +473,7 @@ fn paths(volume: &Volume) -> Markup {
     }
     for (node, socket) in &volume.sockets {
         let state = if socket.connected { "Connected" } else { "No guest" };
-        let transport = volume.spec.socket_protocol.transport();
+        let transport = volume.spec.policy().socket_protocol.transport();
         rows.push(row(node.as_str(), transport, socket.path.as_deref().unwrap_or("not open"), state));
     }
     html! {

@@ -269,7 +269,7 @@ fn lists_show_lost_blocks() {
 #[test]
 fn a_volume_shows_its_limits_if_it_has_any() {
     let (site, mut limited) = (Site::start(None), volume(2, "b"));
-    limited.spec.limits = basalt_model::IoLimits::new([1250, 0, 0, 0, 0, 20 << 20], 90);
+    limited.spec.settings.limits = Some(basalt_model::IoLimits::new([1250, 0, 0, 0, 0, 20 << 20], 90));
     site.load([volume(1, "a"), limited]);
     assert!(!site.get("volume?name=a").body.contains("I/O limits"));
     let page = site.get("volume?name=b");

@@ -41,7 +41,7 @@ impl State {
         self.end_import_reservation(context, base);
         key.into_iter().for_each(|key| self.add_key(context, key, request.key));
         let data = if base.is_some() { Bytes(0) } else { request.data.min(request.size) };
-        let (checksums, scrub_interval) = (demand.checksums, request.spec.scrub_interval);
+        let policy = VolumePolicy { checksums: demand.checksums, ..request.spec.policy().for_snapshots() };
         let snapshot = Snapshot {
             id,
             name,
@@ -55,7 +55,7 @@ impl State {
             replication: None,
             key,
             import: Some(Import { base, block_size: Some(request.block_size), data, reserved: Some(demand) }),
-            policy: VolumePolicy { checksums, scrub_interval, ..VolumePolicy::default() },
+            policy,
             integrity: None,
             epoch: self.issue_epoch(),
             generation: 1,

@@ -84,8 +84,8 @@ impl State {
         self.touch_volume(context, id, |volume| {
             (volume.name, volume.uid) = (outgoing.name, outgoing.uid);
             // These two have passed admission with the incoming volume.
-            let VolumeSpec { replicas, checksums, .. } = volume.spec;
-            volume.spec = VolumeSpec { replicas, checksums, ..outgoing.spec };
+            let (replicas, checksums) = (volume.spec.replicas, volume.spec.settings.checksums);
+            volume.spec = VolumeSpec { replicas, ..outgoing.spec }.with_checksums(checksums);
             volume.attachments.version = outgoing.attachments.version;
             (volume.blank, volume.claim_record) = (outgoing.blank, outgoing.claim_record);
             volume.reverts = Some(Reverts { last: last.clone(), kept: Some(outgoing.id), history, earlier });

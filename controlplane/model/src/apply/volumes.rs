@@ -11,7 +11,6 @@ use crate::old_levels::{self, OldRule};
 use crate::placement::{Demand, Placement, Selector};
 use crate::refusal::{Field, Limited, Refusal, Rule};
 use crate::replication::{ReplicaRefusal, Replication, Stage};
-use crate::spec::feature_level;
 use crate::state::{Change, State};
 use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeSpec, VolumeState};
 use basalt_desired::LimitsError;
@@ -204,7 +203,10 @@ impl State {
                 Field::Encrypted,
                 format!("{}; delete this object and create it with that value", volume.spec.encrypted),
             )),
-            () if spec.checksums == Some(false) && volume.spec.has_checksums() && !spec.is_clone() => {
+            () if spec.settings.checksums == Some(false)
+                && volume.spec.has_checksums()
+                && !spec.is_clone() =>
+            {
                 Some((Field::Checksums, "true or absent, because checksums cannot be turned off".to_owned()))
             }
             () if placed.is_some_and(|placed| !selector.chooses(node, pool, placed)) => Some((
@@ -240,7 +242,7 @@ impl State {
     ) -> Result<Receipt, Refusal> {
         let volume = self.active(name, uid)?;
         let id = volume.id;
-        if change.checksums == Some(false) && volume.spec.has_checksums() {
+        if change.settings.checksums == Some(false) && volume.spec.has_checksums() {
             return Err(Refusal::OutOfRange { field: Field::Checksums, rule: Rule::StayOn });
         }
         let spec = volume.spec.clone().merged(change.clone()).stored(false);
@@ -447,12 +449,13 @@ impl State {
             return Err(Refusal::OutOfRange { field: Field::Size, rule: Rule::Positive });
         }
         self.check_replicas(spec)?;
-        self.level.allows(feature_level(spec.policy()))?;
+        self.level.allows(FeatureLevel(spec.settings.level()))?;
         old_levels::check_volume(self.level, spec)?;
-        if spec.scrub_interval.is_some_and(|seconds| seconds != 0 && !SCRUB_SECONDS.contains(&seconds)) {
+        let policy = spec.policy();
+        if policy.scrub_seconds() != 0 && !SCRUB_SECONDS.contains(&policy.scrub_seconds()) {
             return Err(Refusal::OutOfRange { field: Field::ScrubInterval, rule: Rule::Interval });
         }
-        if let Err(error) = spec.limits.check() {
+        if let Err(error) = policy.limits.check() {
             let rule = match error {
                 LimitsError::Iops(_) => Rule::Iops,
                 LimitsError::Bandwidth(_) => Rule::Bandwidth,

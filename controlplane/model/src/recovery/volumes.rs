@@ -451,8 +451,9 @@ fn spec_of(evidence: &Evidence<'_>, copies: &Copies) -> Result<VolumeSpec, Inval
     spec.size = spec.size.min(size);
     spec.encrypted = evidence.key().is_some();
     // A copy may have checksums only because a relative has, so an object that refuses them is believed.
-    let has_checksums = spec.checksums != Some(false) && evidence.copies().any(|copy| copy.checksums);
-    spec.checksums = has_checksums.then_some(true);
+    let has_checksums =
+        spec.settings.checksums != Some(false) && evidence.copies().any(|copy| copy.checksums);
+    spec.settings.checksums = has_checksums.then_some(true);
     spec.thin = evidence.copies().any(|copy| copy.kind == FoundKind::Thin);
     if let Some(order) = evidence.order {
         spec = spec.with_policy(order.policy.clone());

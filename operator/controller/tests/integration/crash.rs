@@ -162,9 +162,10 @@ async fn a_volume_comes_back_with_its_labels_and_settings() {
         assert_eq!(object.spec.replicas, Some(1));
         assert_eq!(object.spec.trash_retention, former.spec.trash_retention);
         let spec = world.control.state().volumes()[&id.parse().unwrap()].spec.clone();
-        assert_eq!((spec.limits.iops, spec.read_only, spec.uncached), (500, true, true));
-        assert!(spec.unsafe_write_cache);
-        assert_eq!((spec.scrub_interval, spec.allowed_hosts.0.len()), (Some(0), 0));
+        let policy = spec.policy();
+        assert_eq!((policy.limits.iops, policy.read_only, policy.uncached), (500, true, true));
+        assert!(policy.unsafe_write_cache);
+        assert_eq!((policy.scrub_interval, spec.allowed_hosts.0.len()), (Some(0), 0));
     }
 }
 

@@ -124,7 +124,7 @@ fn a_refused_growth_holds_no_other_change_back() {
     let asked = basalt_plan::volume_spec(&world.volumes["v"].spec).unwrap();
     let has = &world.control.state.volumes().values().next().unwrap().spec;
     assert_eq!(has.size.0, 1 << 30);
-    assert_eq!(*has, basalt_model::VolumeSpec { size: has.size, checksums: Some(true), ..asked });
+    assert_eq!(*has, basalt_model::VolumeSpec { size: has.size, ..asked.with_checksums(Some(true)) });
     assert_eq!(condition(&volume(&world).conditions, "Synced").1, "NoRoom");
 }
 

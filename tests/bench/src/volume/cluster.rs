@@ -120,7 +120,7 @@ impl Cluster {
                 attachments.push(Mutation::SetAttachments { name: name.clone(), uid: None, change });
             } else {
                 spec.allowed_hosts = AllowedHosts([HOST.parse()?].into());
-                spec.unsafe_write_cache = true;
+                spec.settings.unsafe_write_cache = Some(true);
             }
             creations.push(Mutation::CreateVolume { name, uid: None, adopt: None, spec });
         }

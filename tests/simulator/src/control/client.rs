@@ -111,8 +111,7 @@ fn volume_spec(size: u64, token: Token) -> VolumeSpec {
         selector: Selector::default(),
         reclaim: ReclaimPolicy::Delete,
         source: None,
-        checksums: Some(false),
-        ..VolumeSpec::default()
+        ..VolumeSpec::default().with_checksums(Some(false))
     }
 }
 

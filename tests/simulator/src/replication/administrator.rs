@@ -239,12 +239,12 @@ impl World {
             }
         }
         for Volume { name, spec, .. } in lost.volumes().values() {
-            let change = VolumeChange {
+            let mut change = VolumeChange {
                 size: Some(spec.size),
                 replicas: Some(spec.replicas),
-                limits: (!spec.limits.is_none()).then_some(spec.limits),
                 ..VolumeChange::default()
             };
+            change.settings.limits = spec.settings.limits.filter(|limits| !limits.is_none());
             self.order(Mutation::UpdateVolume { name: name.clone(), uid: None, change });
         }
         Ok(())

@@ -219,7 +219,8 @@ impl World {
         self.expect(ANSWER_MAX, "volumes are served again", |world| world.subject().hosts.waits())?;
         let volume = &self.state.volumes()[&self.subject().id];
         let checksums = Some(volume.spec.has_checksums());
-        self.users.trashed = Some(VolumeSpec { source: None, checksums, ..volume.spec.clone() });
+        self.users.trashed =
+            Some(VolumeSpec { source: None, ..volume.spec.clone() }.with_checksums(checksums));
         self.subject().hosts.set_paths(&BTreeMap::new());
         let (name, kept) = (volume.name.clone(), volume.kept().and_then(|id| self.state.volumes().get(&id)));
         kept.into_iter().for_each(|kept| self.control.oracle.deletion_asked(&kept.name));
@@ -341,14 +342,14 @@ impl World {
     pub(super) fn create(&mut self, kind: &str, spec: VolumeSpec) -> VolumeName {
         let name = VolumeName::new(self.users.name(kind)).expect("a valid name");
         let checksums = (!self.has_checksums).then_some(false);
-        let spec = VolumeSpec {
-            encrypted: self.key_service.is_some(),
-            checksums,
+        let policy = basalt_model::VolumePolicy {
             limits: self.users.limits,
             // Hosts choose FUA for some writes, so the cache exercises both kinds. Earlier levels refuse it.
             unsafe_write_cache: self.state.level() >= basalt_model::FeatureLevel::WRITE_CACHE,
-            ..spec
+            ..spec.policy()
         };
+        let spec = VolumeSpec { encrypted: self.key_service.is_some(), ..spec };
+        let spec = spec.with_policy(policy).with_checksums(checksums);
         self.order(Mutation::CreateVolume { name: name.clone(), uid: None, adopt: None, spec });
         name
     }

@@ -23,7 +23,7 @@ pub(in crate::web) const ALL: [(&str, &str); 6] = [
 pub(in crate::web) fn of(state: &State, volume: &Volume) -> &'static str {
     let stated = state.objects.transports.get(&volume.id.to_string()).find_map(|it| known(it));
     stated.unwrap_or_else(|| match volume.attachments.sockets().next() {
-        Some(_) => volume.spec.socket_protocol.transport(),
+        Some(_) => volume.spec.policy().socket_protocol.transport(),
         None if volume.spec.iscsi => "iscsi",
         None => DEFAULT,
     })

@@ -179,7 +179,8 @@ fn limits(Context { fields, title, .. }: &Context<'_>, volume: &Volume) -> Form 
         "Write IOPS like 5k, bandwidth in bytes per second like 100Mi, and the burst like 10s. An empty \
          field is no limit. The change takes effect while the volume is in use."
     };
-    let now = json!(Limits::of(volume.spec.limits.rates(), volume.spec.limits.burst_seconds));
+    let present = volume.spec.policy().limits;
+    let now = json!(Limits::of(present.rates(), present.burst_seconds));
     let shown = |it: &Value| it.as_u64().map_or_else(|| text(it).to_owned(), |number| number.to_string());
     let fields = html! {
         div.pairs {

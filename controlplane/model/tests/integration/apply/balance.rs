@@ -253,7 +253,7 @@ fn a_replica_and_the_target_follow_the_pod_without_losing_a_zone() {
     for (replicas, expected) in [(1, vec![2]), (2, vec![1, 2])] {
         let mut played = Played::of(0).with_small_blocks();
         [(0, "a"), (1, "b")].into_iter().for_each(|(n, zone)| played.add_node(n, zone));
-        let mut spec = VolumeSpec { replicas, checksums: Some(false), ..zoned(100) };
+        let mut spec = VolumeSpec { replicas, ..zoned(100) }.with_checksums(Some(false));
         spec.replica_policy.follow_pod = true;
         played.create(0, spec).unwrap();
         played.add_node(2, "a");

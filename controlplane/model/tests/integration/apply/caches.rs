@@ -3,6 +3,10 @@
 use super::played::*;
 use super::*;
 
+fn uncached() -> VolumeSpec {
+    replicated(1).with_policy(VolumePolicy { uncached: true, ..VolumePolicy::default() })
+}
+
 fn write_back(allow_single_replicas: bool) -> CacheSpec {
     let disks = vec!["/fast".parse().unwrap()];
     CacheSpec { disks, mode: CacheMode::WriteBack, allow_single_replicas, ..CacheSpec::default() }
@@ -64,7 +68,7 @@ impl Played {
 #[test]
 fn nothing_about_caches_is_stored_below_their_level() {
     let mut played = Played::of_level(FeatureLevel(14), 1);
-    assert_refused(played.create(0, VolumeSpec { uncached: true, ..replicated(1) }), "level 15");
+    assert_refused(played.create(0, uncached()), "level 15");
     played.close_pool("CacheLost");
     assert_eq!(played.state.nodes()[&node(0)].observed.pools[&pool()].cache, None);
 }
@@ -78,7 +82,9 @@ fn settings_reach_the_node_of_a_pool_with_data() {
         played.set_cache(0, cache.clone()).unwrap();
         assert_eq!(played.state.desired(&node(0)).unwrap().pools[0].cache, cache.map(|it| it.desired()));
     }
-    played.change(VolumeChange { uncached: Some(true), ..VolumeChange::default() }).unwrap();
+    played
+        .change(VolumeChange::from(PolicyPatch { uncached: Some(true), ..PolicyPatch::default() }))
+        .unwrap();
     assert!(played.order(0).policy.uncached);
 }
 
@@ -186,7 +192,7 @@ fn golden_caches_stay_readable() {
     played.set_cache(0, Some(write_back(true))).unwrap();
     let command = played.log.iter().rfind(|command| matches!(command.body, Body::PutNode { .. })).unwrap();
     check_golden("command-15-cache", &command.encode().unwrap());
-    played.create(0, VolumeSpec { uncached: true, ..replicated(1) }).unwrap();
+    played.create(0, uncached()).unwrap();
     played.close_pool("CacheLost");
     check_golden("state-15-cache", &played.state.encode().unwrap());
     played.change_leader();

@@ -7,7 +7,7 @@ use super::*;
 const DAY_MS: u64 = 24 * 3_600_000;
 
 fn with(checksums: Option<bool>) -> VolumeSpec {
-    VolumeSpec { checksums, ..replicated(1) }
+    replicated(1).with_checksums(checksums)
 }
 
 pub(super) fn clean() -> IntegrityReport {
@@ -102,11 +102,14 @@ impl Played {
     }
 
     fn set_checksums(&mut self, on: bool) -> Result<(), Refusal> {
-        self.change(VolumeChange { checksums: Some(on), ..VolumeChange::default() })
+        self.change(VolumeChange::from(PolicyPatch { checksums: Some(on), ..PolicyPatch::default() }))
     }
 
     fn set_interval(&mut self, seconds: u64) -> Result<(), Refusal> {
-        self.change(VolumeChange { scrub_interval: Some(seconds), ..VolumeChange::default() })
+        self.change(VolumeChange::from(PolicyPatch {
+            scrub_interval: Some(seconds),
+            ..PolicyPatch::default()
+        }))
     }
 
     fn scrub(&mut self) -> Result<(), Refusal> {
@@ -180,7 +183,7 @@ fn a_restored_volume_follows_its_snapshot() {
 #[test]
 fn the_table_is_reserved_while_a_pool_has_checksums() {
     // The pool has 1000 MiB, and its table one extent of 4 MiB.
-    let sized = |mib, checksums| VolumeSpec { checksums: Some(checksums), ..volume_spec(mib) };
+    let sized = |mib, checksums| volume_spec(mib).with_checksums(Some(checksums));
     let mut played = Played::of(1);
     played.show(&[0], super::disks::sound());
     played.pass(0);
@@ -420,7 +423,7 @@ fn golden_checksums_stay_readable() {
     played.set_interval(3_600).unwrap();
     played.scrub().unwrap();
     let commands = played.log.iter().filter(|command| match &command.body {
-        Body::UpdateVolume { change, .. } => change.scrub_interval.is_some(),
+        Body::UpdateVolume { change, .. } => change.settings.scrub_interval.is_some(),
         body => matches!(body, Body::CreateVolume(_) | Body::ScrubVolume { .. }),
     });
     for (command, kind) in commands.zip(["create", "interval", "scrub"]) {

@@ -9,11 +9,11 @@ fn all() -> IoLimits {
 }
 
 fn limited(limits: IoLimits) -> VolumeSpec {
-    VolumeSpec { limits, ..replicated(2) }
+    replicated(2).merged(to(limits))
 }
 
 fn to(limits: IoLimits) -> VolumeChange {
-    VolumeChange { limits: Some(limits), ..VolumeChange::default() }
+    VolumeChange::from(PolicyPatch { limits: Some(limits), ..PolicyPatch::default() })
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn limits_out_of_range_are_refused() {
         assert_refused(played.create(1, limited(limits)), words);
         assert_refused(played.change(to(limits)), words);
     }
-    assert_eq!(played.volume().spec.limits, all());
+    assert_eq!(played.volume().spec.policy().limits, all());
 }
 
 #[test]

@@ -58,7 +58,8 @@ fn a_login_by_chap_waits_for_its_feature_level() {
 fn golden_level_21_stays_readable() {
     let mut played = Played::at_level(FeatureLevel::RELEASE_0_4, &[512]);
     played.pass(10);
-    let spec = VolumeSpec { size: Bytes(8 << 20), unsafe_write_cache: true, ..VolumeSpec::default() };
+    let mut spec = VolumeSpec { size: Bytes(8 << 20), ..VolumeSpec::default() };
+    spec.settings.unsafe_write_cache = Some(true);
     played.create(0, spec).unwrap();
     played.blocks = &[512; 2];
     played.add_node(1, "");

@@ -134,7 +134,7 @@ impl Played {
         if let Mutation::CreateVolume { adopt: None, spec, .. } = &mut mutation
             && self.without_checksums
         {
-            spec.checksums = spec.checksums.or(Some(false));
+            spec.settings.checksums = spec.settings.checksums.or(Some(false));
         }
         let me = Member {
             id: MemberId::new(1).unwrap(),

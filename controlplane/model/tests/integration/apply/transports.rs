@@ -304,12 +304,12 @@ fn a_socket_learns_the_limits_of_its_volume() {
     played.create(0, replicated(1)).unwrap();
     ask_sockets(&mut played, &[2]);
     let limits = IoLimits { iops: 500, ..IoLimits::default() };
-    let change = VolumeChange { limits: Some(limits), ..VolumeChange::default() };
+    let change = VolumeChange::from(PolicyPatch { limits: Some(limits), ..PolicyPatch::default() });
     assert_eq!(sent(&mut played, 2, |played| played.change(change).unwrap()).sockets[0].limits, limits);
 }
 
 fn speaking(protocol: SocketProtocol) -> VolumeChange {
-    VolumeChange { socket_protocol: Some(protocol), ..VolumeChange::default() }
+    VolumeChange::from(PolicyPatch { socket_protocol: Some(protocol), ..PolicyPatch::default() })
 }
 
 #[test]

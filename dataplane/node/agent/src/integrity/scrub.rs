@@ -213,7 +213,7 @@ fn due(record: &ScrubRecord, policy: &VolumePolicy, now: u64) -> Option<Priority
     if record.running.time != 0 {
         return Some(Priority::Normal);
     }
-    let interval = policy.scrub_interval.unwrap_or(VolumePolicy::SCRUB_INTERVAL_DEFAULT);
+    let interval = policy.scrub_seconds();
     let from = if record.last.time == 0 { record.since } else { record.last.time };
     // A time far in the future comes from a wrong clock, and must not put scrubs off until then.
     (interval != 0 && now.abs_diff(from) >= interval).then_some(Priority::Low)

@@ -52,7 +52,7 @@ fn the_interval_reaches_the_control_plane_and_a_restored_object() {
         world.change_volume("v", |spec| spec.scrub_interval = text.map(str::to_owned));
         world.come_to_rest();
         let restored = VolumeSettings::default().object(stored(&world), |_| true).unwrap();
-        let restored = basalt_plan::volume_spec(&restored.spec).unwrap();
+        let restored = basalt_plan::volume_spec(&restored.spec).unwrap().settings;
         assert_eq!((restored.checksums, restored.scrub_interval), (Some(true), seconds));
     }
     for text in ["weekly", "0", "1s"] {

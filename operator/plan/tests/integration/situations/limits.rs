@@ -25,9 +25,9 @@ fn limits_reach_the_control_plane_and_a_restored_object() {
         (Value::Null, IoLimits::default()),
     ] {
         let stored = ask(&mut world, &asked);
-        assert_eq!(stored.spec.limits, limits);
+        assert_eq!(stored.spec.policy().limits, limits);
         let restored = VolumeSettings::default().object(&stored, |_| true).unwrap();
-        assert_eq!(basalt_plan::volume_spec(&restored.spec).unwrap().limits, limits);
+        assert_eq!(basalt_plan::volume_spec(&restored.spec).unwrap().policy().limits, limits);
     }
 }
 

@@ -305,14 +305,15 @@ fn carry_out<S>(
 fn object_spec(spec: &VolumeSpec, adopt: Option<VolumeId>) -> crds::volume::VolumeSpec {
     let on_node =
         |node| crds::volume::Topology { node: Some(node), pool: None, pool_labels: BTreeMap::new() };
+    let policy = spec.policy();
     crds::volume::VolumeSpec {
         size: Size::Bytes(spec.size.0),
         replicas: spec.stated_replicas().map(i32::from),
         thin: spec.thin,
         encrypted: spec.encrypted,
-        checksums: spec.checksums,
-        write_cache: spec.unsafe_write_cache.then_some(crds::volume::WriteCache::Unsafe),
-        limits: crds::limits::Limits::of(spec.limits.rates(), spec.limits.burst_seconds),
+        checksums: spec.settings.checksums,
+        write_cache: policy.unsafe_write_cache.then_some(crds::volume::WriteCache::Unsafe),
+        limits: crds::limits::Limits::of(policy.limits.rates(), policy.limits.burst_seconds),
         topology: spec.selector.node.as_ref().map(ToString::to_string).map(on_node),
         preferred_node: spec.selector.preferred.as_ref().map(ToString::to_string),
         allowed_hosts: spec.allowed_hosts.0.iter().map(ToString::to_string).collect(),

@@ -161,7 +161,8 @@ fn all_copies(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
 fn enable(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
     world.perhaps_snapshot()?;
     world.has_checksums = true;
-    let change = VolumeChange { checksums: Some(true), ..VolumeChange::default() };
+    let mut change = VolumeChange::default();
+    change.settings.checksums = Some(true);
     world.order(Mutation::UpdateVolume { name: world.subject().name.clone(), uid: None, change });
     world.await_policy(|policy| policy.checksums)?;
     let (requests, node) = (1 << world.random.below(9), world.any_member());
