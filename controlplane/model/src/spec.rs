@@ -115,10 +115,7 @@ impl VolumeSpec {
             settings: PolicyPatch { checksums, ..self.settings.merged(settings) },
             allowed_hosts: allowed_hosts.unwrap_or(self.allowed_hosts),
             reclaim: reclaim.unwrap_or(self.reclaim),
-            thin: self.thin,
-            selector: self.selector,
-            source: self.source,
-            encrypted: self.encrypted,
+            ..self
         }
     }
 
@@ -127,7 +124,6 @@ impl VolumeSpec {
         fn changed<T: Clone + PartialEq>(present: &T, wanted: &T) -> Option<T> {
             (present != wanted).then(|| wanted.clone())
         }
-        // A clone keeps the checksums of its snapshot, whatever is asked.
         let checksums =
             wanted.settings.checksums.filter(|on| *on != self.has_checksums() && (*on || !self.is_clone()));
         VolumeChange {

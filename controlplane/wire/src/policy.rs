@@ -71,7 +71,7 @@ macro_rules! define_conversions {
 basalt_desired::policy_settings!(define_conversions);
 
 /// Type of a setting whose field in the message has the type `W`.
-trait SentAs<W>: Sized {
+pub(crate) trait SentAs<W>: Sized {
     fn encode(self) -> W;
     fn decode(field: W) -> Result<Self, WireError>;
 }
@@ -88,58 +88,46 @@ impl<T> SentAs<T> for T {
 
 impl SentAs<i32> for SocketProtocol {
     fn encode(self) -> i32 {
-        encode_protocol(self)
+        i32::from(match self {
+            Self::VhostBlk => api::SocketProtocol::VhostBlk,
+            Self::VhostScsi => api::SocketProtocol::VhostScsi,
+            Self::VfioUser => api::SocketProtocol::VfioUser,
+        })
     }
 
-    fn decode(field: i32) -> Result<Self, WireError> {
-        decode_protocol(field)
+    fn decode(value: i32) -> Result<Self, WireError> {
+        match api::SocketProtocol::try_from(value) {
+            Ok(api::SocketProtocol::VhostBlk) => Ok(Self::VhostBlk),
+            Ok(api::SocketProtocol::VhostScsi) => Ok(Self::VhostScsi),
+            Ok(api::SocketProtocol::VfioUser) => Ok(Self::VfioUser),
+            Err(_) => Err(WireError::Unknown { field: "policy.socket_protocol", value }),
+        }
     }
 }
 
 impl SentAs<api::IoLimits> for IoLimits {
     fn encode(self) -> api::IoLimits {
-        encode_limits(self)
+        let [iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth] = self.rates();
+        let burst_seconds = self.burst_seconds;
+        api::IoLimits {
+            iops,
+            read_iops,
+            write_iops,
+            bandwidth,
+            read_bandwidth,
+            write_bandwidth,
+            burst_seconds,
+        }
     }
 
-    fn decode(field: api::IoLimits) -> Result<Self, WireError> {
-        Ok(decode_limits(field))
+    fn decode(sent: api::IoLimits) -> Result<Self, WireError> {
+        let api::IoLimits { iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth, .. } =
+            sent;
+        Ok(Self::new(
+            [iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth],
+            sent.burst_seconds,
+        ))
     }
-}
-
-pub(crate) fn encode_protocol(protocol: SocketProtocol) -> i32 {
-    i32::from(match protocol {
-        SocketProtocol::VhostBlk => api::SocketProtocol::VhostBlk,
-        SocketProtocol::VhostScsi => api::SocketProtocol::VhostScsi,
-        SocketProtocol::VfioUser => api::SocketProtocol::VfioUser,
-    })
-}
-
-pub(crate) fn decode_protocol(value: i32) -> Result<SocketProtocol, WireError> {
-    match api::SocketProtocol::try_from(value) {
-        Ok(api::SocketProtocol::VhostBlk) => Ok(SocketProtocol::VhostBlk),
-        Ok(api::SocketProtocol::VhostScsi) => Ok(SocketProtocol::VhostScsi),
-        Ok(api::SocketProtocol::VfioUser) => Ok(SocketProtocol::VfioUser),
-        Err(_) => Err(WireError::Unknown { field: "policy.socket_protocol", value }),
-    }
-}
-
-pub(crate) fn encode_limits(limits: IoLimits) -> api::IoLimits {
-    let IoLimits { iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth, burst_seconds } =
-        limits;
-    api::IoLimits { iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth, burst_seconds }
-}
-
-pub(crate) fn decode_limits(limits: api::IoLimits) -> IoLimits {
-    let api::IoLimits {
-        iops,
-        read_iops,
-        write_iops,
-        bandwidth,
-        read_bandwidth,
-        write_bandwidth,
-        burst_seconds,
-    } = limits;
-    IoLimits { iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth, burst_seconds }
 }
 
 #[cfg(test)]

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use basalt_desired::{DesiredSocket, SocketTarget};
+use basalt_desired::{DesiredSocket, IoLimits, SocketProtocol, SocketTarget};
 use basalt_model::SocketObserved;
 use basalt_proto::{api, node};
 use uuid::Uuid;
 
 use crate::attachment::{decode_host, encode_host};
 use crate::node::decode_addresses;
-use crate::policy::{decode_limits, decode_protocol, encode_limits, encode_protocol};
+use crate::policy::SentAs;
 use crate::{WireError, decode_problem, encode_problem, required, uuid};
 
 pub(crate) fn encode_order(order: &DesiredSocket) -> node::DesiredSocket {
@@ -28,8 +28,8 @@ pub(crate) fn encode_order(order: &DesiredSocket) -> node::DesiredSocket {
         read_only: order.read_only,
         host: Some(encode_host(&order.host)),
         key: order.key.map(|key| key.0.to_vec()),
-        limits: (!order.limits.is_default()).then(|| encode_limits(order.limits)),
-        protocol: encode_protocol(order.protocol),
+        limits: (!order.limits.is_default()).then(|| order.limits.encode()),
+        protocol: order.protocol.encode(),
         targets: order.targets.iter().map(target).collect(),
     }
 }
@@ -52,8 +52,8 @@ pub(crate) fn decode_order(order: node::DesiredSocket) -> Result<DesiredSocket, 
         read_only: order.read_only,
         host: decode_host(required("sockets.host", order.host)?)?,
         key: order.key.map(crate::secrets::decode_key).transpose()?,
-        limits: order.limits.map(decode_limits).unwrap_or_default(),
-        protocol: decode_protocol(order.protocol)?,
+        limits: IoLimits::decode(order.limits.unwrap_or_default())?,
+        protocol: SocketProtocol::decode(order.protocol)?,
         targets: order.targets.into_iter().map(target).collect::<Result<_, WireError>>()?,
     })
 }

@@ -217,24 +217,8 @@ impl VolumeSettings {
 
     /// Returns the fields of an object's `spec` that say how a volume behaves, with nulls for absent ones.
     pub(crate) fn spec(&self, spec: &VolumeSpec) -> BTreeMap<&'static str, Value> {
-        let (policy, selector) = (&spec.replica_policy, &spec.selector);
-        let replication = json!({
-            "spreadLabel": policy.spread_label,
-            "replaceAfter": policy.replace_after.map(|time| format!("{}s", time.0 / 1000)),
-            "rebuildBandwidth": policy.rebuild_bandwidth.map(|limit| format_bytes(limit.0)),
-            "followPod": policy.follow_pod,
-        });
-        let topology = json!({"node": selector.node, "pool": selector.pool, "poolLabels": selector.labels});
-        let has_topology = selector.node.is_some() || selector.pool.is_some() || !selector.labels.is_empty();
-        let mut fields = crate::settings::fields(spec.settings);
-        fields.extend([
-            ("replication", json!((!policy.is_default()).then_some(replication))),
-            ("readOnly", json!(spec.read_only)),
-            ("transport", json!(if spec.iscsi { "iscsi" } else { "tcp" })),
-            ("topology", json!(has_topology.then_some(topology))),
-            ("preferredNode", json!(selector.preferred)),
-            ("trashRetention", json!(self.trash_retention)),
-        ]);
+        let mut fields = crate::settings::fields(spec);
+        fields.insert("trashRetention", json!(self.trash_retention));
         fields
     }
 

@@ -1,14 +1,120 @@
-//! Settings of a volume's policy as users write them: as fields of a `Volume`, and as text in flags and class
+//! Settings of a volume as users write them: as fields of a `Volume`, and as text in flags and class
 //! parameters (docs/develop/adding-a-volume-setting.md).
 
 use std::collections::BTreeMap;
 
 use basalt_crds::limits::{Limits, parse_rate};
-use basalt_crds::volume::{Transport, VolumeSpec, WriteCache};
-use basalt_model::{IoLimits, PolicyPatch, RunningTime, VolumePolicy};
+use basalt_crds::replication::Replication;
+use basalt_crds::volume::{Topology, Transport, VolumeSpec, WriteCache};
+use basalt_crds::{Size, ZONE_LABEL, format_bytes};
+use basalt_model::{IoLimits, NodeName, PoolName, Retention, RunningTime, VolumePolicy};
 use serde_json::{Value, json};
 
 use crate::InvalidSpec;
+
+/// Names that [`set`] knows. Each is a parameter of a StorageClass.
+pub const PARAMETERS: &[&str] = &[
+    "thin",
+    "encrypted",
+    "cache",
+    "writeCache",
+    "checksums",
+    "scrubInterval",
+    "pool",
+    "poolLabels",
+    "node",
+    "zone",
+    "trashRetention",
+    "spreadLabel",
+    "rebuildBandwidth",
+    "replaceAfter",
+    "followPod",
+];
+
+/// Flags of `create volume` and `change volume`: the parameter, the flag, the placeholder of its value, its
+/// possible values if they are few, and its help.
+pub const FLAGS: &[(&str, &str, &str, &[&str], &str)] = &[
+    (
+        "checksums",
+        "checksums",
+        "BOOL",
+        &["true", "false"],
+        "Keep checksums of the data; a new volume has them, and they cannot be turned off later",
+    ),
+    (
+        "scrubInterval",
+        "scrub-interval",
+        "TIME",
+        &[],
+        "Time between scrubs, for example 30d, or never; a new volume has 7d",
+    ),
+    (
+        "writeCache",
+        "write-cache",
+        "WRITE_CACHE",
+        WRITE_CACHES,
+        "Durability of writes; with Unsafe, a power failure of a storage node loses those that were not \
+         flushed",
+    ),
+];
+const WRITE_CACHES: &[&str] = &["WriteThrough", "Unsafe"];
+
+/// Sets a class parameter or a flag in the `spec` of a Volume. Returns false for an unknown name. The
+/// spelling of labels is left to the rules of the resource.
+///
+/// # Errors
+/// Advice for the user.
+pub fn set(spec: &mut Value, name: &str, text: &str) -> Result<bool, String> {
+    let flag = || text.parse::<bool>().map_err(|_| "write \"true\" or \"false\"");
+    let text_if =
+        |is_valid: bool, wanted: &str| is_valid.then(|| json!(text)).ok_or_else(|| format!("write {wanted}"));
+    let (time, most) = (text.parse::<RunningTime>().ok(), Retention::MAX);
+    match name {
+        "thin" | "encrypted" | "cache" | "checksums" => spec[name] = flag()?.into(),
+        "writeCache" => spec[name] = text_if(WRITE_CACHES.contains(&text), "WriteThrough or Unsafe")?,
+        "scrubInterval" => {
+            let is_valid = text == "never" || time.is_some_and(|time| (60_000..=most.0).contains(&time.0));
+            spec[name] = text_if(is_valid, "a time from 1m to 3650d, such as 24h or 7d, or never")?;
+        }
+        "trashRetention" => {
+            let wanted = format!("a time such as 90m, 24h or 7d, at most {most}, or 0 to keep nothing");
+            spec[name] = text_if(time.is_some_and(|time| time <= most), &wanted)?;
+        }
+        "followPod" => spec["replication"][name] = flag()?.into(),
+        "spreadLabel" => spec["replication"][name] = text.into(),
+        "rebuildBandwidth" => {
+            let is_valid = Size::Text(text.to_owned()).bytes().is_ok();
+            spec["replication"][name] = text_if(is_valid, "bytes per second, for example 100Mi")?;
+        }
+        "replaceAfter" => spec["replication"][name] = text_if(time.is_some(), "a time such as 10m or 2h")?,
+        "node" => spec["topology"][name] = text_if(NodeName::new(text).is_ok(), "the name of a StorageNode")?,
+        "pool" => spec["topology"][name] = text_if(PoolName::new(text).is_ok(), "the name of a pool")?,
+        "zone" if text.is_empty() => return Err("name a zone, or leave the parameter out".to_owned()),
+        "zone" => require_label(spec, ZONE_LABEL, text)?,
+        "poolLabels" => {
+            for label in text.split(',') {
+                let (key, value) = label.split_once('=').ok_or("write labels as in tier=nvme,rack=a")?;
+                require_label(spec, key.trim(), value.trim())?;
+            }
+        }
+        _ => return Ok(false),
+    }
+    Ok(true)
+}
+
+/// Returns true if a volume was made with the parameters that gave `asked`. A setting whose default may have
+/// changed since counts only if it was stated; the caller compares `thin`.
+#[must_use]
+pub fn describes(asked: &VolumeSpec, present: &VolumeSpec) -> bool {
+    asked.encrypted == present.encrypted
+        && asked.cache.unwrap_or(true) == present.cache.unwrap_or(true)
+        && asked.write_cache == present.write_cache
+        && (asked.checksums.is_none() || asked.checksums == present.checksums)
+        && (asked.scrub_interval.is_none() || asked.scrub_interval == present.scrub_interval)
+        && asked.replication.clone().unwrap_or_default() == present.replication.clone().unwrap_or_default()
+        && asked.topology.clone().unwrap_or_default() == present.topology.clone().unwrap_or_default()
+        && asked.trash_retention == present.trash_retention
+}
 
 /// Converts the settings of a `Volume` that its nodes act on.
 pub(crate) fn policy(spec: &VolumeSpec) -> Result<VolumePolicy, InvalidSpec> {
@@ -25,18 +131,33 @@ pub(crate) fn policy(spec: &VolumeSpec) -> Result<VolumePolicy, InvalidSpec> {
     })
 }
 
-/// Returns stored settings as fields of a `Volume`, with null for a default. The caller adds `transport`,
-/// which also depends on the volume's sockets.
+/// Returns the fields of a `Volume` that say how a volume behaves, with null for an absent one.
 #[must_use]
-pub fn fields(settings: PolicyPatch) -> BTreeMap<&'static str, Value> {
-    let policy = settings.policy();
+pub fn fields(spec: &basalt_model::VolumeSpec) -> BTreeMap<&'static str, Value> {
+    let (policy, rules, selector) = (spec.policy(), &spec.replica_policy, &spec.selector);
+    let replication = Replication {
+        spread_label: rules.spread_label.clone(),
+        follow_pod: rules.follow_pod,
+        replace_after: rules.replace_after.map(exact_time),
+        rebuild_bandwidth: rules.rebuild_bandwidth.map(|limit| Size::Text(format_bytes(limit.0))),
+    };
+    let topology = Topology {
+        node: selector.node.as_ref().map(ToString::to_string),
+        pool: selector.pool.as_ref().map(ToString::to_string),
+        pool_labels: selector.labels.clone(),
+    };
     let interval = policy.scrub_interval.map(|seconds| match seconds {
         0 => "never".to_owned(),
         _ => exact_time(RunningTime(seconds.saturating_mul(1_000))),
     });
     BTreeMap::from([
+        ("replication", json!((!rules.is_default()).then_some(replication))),
+        ("topology", json!((topology != Topology::default()).then_some(topology))),
+        ("preferredNode", json!(selector.preferred)),
+        ("readOnly", json!(policy.read_only)),
+        ("transport", json!(if policy.iscsi { "iscsi" } else { "tcp" })),
         ("cache", json!(policy.uncached.then_some(false))),
-        ("checksums", json!(settings.checksums)),
+        ("checksums", json!(spec.settings.checksums)),
         ("scrubInterval", json!(interval)),
         ("limits", json!(Limits::of(policy.limits.rates(), policy.limits.burst_seconds))),
         ("writeCache", json!(policy.unsafe_write_cache.then_some(WriteCache::Unsafe))),
@@ -44,10 +165,16 @@ pub fn fields(settings: PolicyPatch) -> BTreeMap<&'static str, Value> {
 }
 
 /// Returns a time as a field takes it: in its two largest units if they are exact, and otherwise in seconds.
-#[must_use]
-pub fn exact_time(time: RunningTime) -> String {
+fn exact_time(time: RunningTime) -> String {
     let words = time.in_words().replace(' ', "");
     if words.parse() == Ok(time) { words } else { format!("{}s", time.0 / 1_000) }
+}
+
+fn require_label(spec: &mut Value, key: &str, value: &str) -> Result<(), String> {
+    match std::mem::replace(&mut spec["topology"]["poolLabels"][key], value.into()).as_str() {
+        Some(other) if other != value => Err(format!("it also asks for {key}={other}: keep one value")),
+        _ => Ok(()),
+    }
 }
 
 fn io_limits(asked: &Limits) -> Result<IoLimits, InvalidSpec> {
@@ -68,6 +195,6 @@ fn scrub_seconds(text: &str) -> Result<u64, InvalidSpec> {
     match text.parse() {
         _ if text == "never" => Ok(0),
         Ok(RunningTime(ms @ 1..)) => Ok(ms / 1000),
-        _ => Err(InvalidSpec::Setting { field: "scrubInterval", value: text.to_owned(), wanted }),
+        _ => Err(InvalidSpec::Setting("scrubInterval", text.to_owned(), wanted)),
     }
 }

@@ -92,16 +92,9 @@ pub enum InvalidSpec {
     /// A time until replacement.
     #[error("spec.replication.replaceAfter: {0}")]
     ReplaceAfter(InvalidTime),
-    /// A setting of the policy.
-    #[error("spec.{field}: {value:?} is not {wanted}")]
-    Setting {
-        /// Name of the field.
-        field: &'static str,
-        /// Value of the field.
-        value: String,
-        /// Kind of value that the field takes, with an example.
-        wanted: &'static str,
-    },
+    /// A setting of the policy: its field, its value, and the kind of value that the field takes.
+    #[error("spec.{0}: {1:?} is not {2}")]
+    Setting(&'static str, String, &'static str),
     /// The spelling of a limit, with the name of its field.
     #[error("spec.limits.{0}: {1}")]
     Rate(&'static str, InvalidRate),

@@ -54,6 +54,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "model",
             "nvmf-auth",
             "nvmf-transport",
+            "plan",
             "settings",
             "telemetry",
         ],

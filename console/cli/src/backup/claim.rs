@@ -15,9 +15,6 @@ use crate::output::print_warning;
 
 /// Parameters of a class that reach the node through the PersistentVolume.
 const OF_NODE: [&str; 3] = ["attach", "authentication", "transport"];
-/// Parameters of a class that are fields of the Volume under the same name.
-const OF_VOLUME: [&str; 7] =
-    ["cache", "checksums", "replicas", "scrubInterval", "thin", "trashRetention", "writeCache"];
 const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 
 // Flags of the commands that can create a claim.
@@ -94,22 +91,10 @@ impl Claim<'_> {
         let mut left_out = Vec::new();
         for (name, value) in self.class["parameters"].as_object().into_iter().flatten() {
             match name.as_str() {
-                "node" | "pool" => spec["topology"][name] = value.clone(),
-                "zone" => spec["topology"]["poolLabels"][basalt_crds::ZONE_LABEL] = value.clone(),
-                "poolLabels" => {
-                    for (key, label) in text(value).split(',').filter_map(|pair| pair.split_once('=')) {
-                        spec["topology"]["poolLabels"][key.trim()] = json!(label.trim());
-                    }
-                }
-                "spreadLabel" | "rebuildBandwidth" | "replaceAfter" => {
-                    spec["replication"][name] = value.clone()
-                }
-                "followPod" => spec["replication"][name] = json!(value == "true"),
                 "attach" | "transport" if value == "iscsi" => spec["transport"] = value.clone(),
-                name if OF_VOLUME.contains(&name) => {
-                    spec[name] = text(value).parse().unwrap_or(value.clone())
-                }
+                "replicas" => spec[name] = text(value).parse().unwrap_or(value.clone()),
                 name if OF_NODE.contains(&name) || [FS_TYPE, "encrypted"].contains(&name) => {}
+                name if basalt_plan::settings::set(spec, name, text(value)) == Ok(true) => {}
                 name => left_out.push(name),
             }
         }

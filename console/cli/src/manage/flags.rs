@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::manifest::{self, merge, merge_with_zone, present};
+use super::setting_flags::SettingFlags;
 use super::{Edit, Kind, Options, Request, files};
 use crate::access::{ALLOW_HELP, Admission};
 
@@ -167,15 +168,8 @@ pub(crate) struct VolumeFlags {
     /// Refuse writes
     #[arg(long, value_name = "BOOL")]
     read_only: Option<bool>,
-    /// Keep checksums of the data; a new volume has them, and they cannot be turned off later
-    #[arg(long, value_name = "BOOL")]
-    checksums: Option<bool>,
-    /// Time between scrubs, for example 30d, or never; a new volume has 7d
-    #[arg(long, value_name = "TIME")]
-    scrub_interval: Option<String>,
-    /// Durability of writes; with Unsafe, a power failure of a storage node loses those that were not flushed
-    #[arg(long, value_parser = ["WriteThrough", "Unsafe"])]
-    write_cache: Option<String>,
+    #[command(flatten)]
+    settings: SettingFlags,
     /// Way to reach it besides NVMe over Fabrics
     #[arg(long, value_parser = TRANSPORTS)]
     transport: Option<String>,
@@ -348,18 +342,12 @@ fn add_disks(pools: &mut Vec<Value>, name: Option<&str>, disks: &[String]) -> an
 
 impl VolumeFlags {
     fn into_wish(self, exists: bool, fixed: Value) -> (Wish, Options) {
-        let Self { name, size, replicas, read_only, transport, spec: fields, options, .. } = self;
-        let flags = present(json!({
-            "size": size,
-            "replicas": replicas,
-            "readOnly": read_only,
-            "transport": transport,
-            "checksums": self.checksums,
-            "scrubInterval": self.scrub_interval,
-            "writeCache": self.write_cache,
-        }));
+        let Self { name, size, replicas, read_only, settings, transport, spec: fields, options, .. } = self;
+        let flags =
+            json!({ "size": size, "replicas": replicas, "readOnly": read_only, "transport": transport });
+        let flags = present(flags);
         let edit = Box::new(move |spec: &mut Value| {
-            fields.iter().chain([&fixed, &flags]).for_each(|patch| merge(spec, patch));
+            fields.iter().chain([&fixed, &flags]).chain(&settings.0).for_each(|patch| merge(spec, patch));
             Ok(())
         });
         (put(Kind::Volume, name, exists, edit), options)

@@ -12,6 +12,7 @@ mod lookup;
 mod manifest;
 mod node;
 mod rules;
+mod setting_flags;
 mod snapshot;
 #[cfg(test)]
 mod tests;

@@ -10,7 +10,6 @@ use basalt_model::{
     Attachment, AttachmentChange, Mutation, ReclaimPolicy, RunningTime, Volume, VolumeChange, VolumeId,
     VolumeName, VolumeSpec, VolumeState,
 };
-use basalt_plan::settings;
 use serde_json::{Value, json};
 
 use super::lookup::Lookup;
@@ -210,39 +209,24 @@ fn sockets(volume: &Volume) -> BTreeSet<Attachment> {
 
 /// Returns a specification and its sockets as the `spec` of a Volume.
 pub(super) fn document(spec: &VolumeSpec, sockets: &BTreeSet<Attachment>) -> Value {
-    let VolumeSpec { size, replica_policy, thin, read_only, iscsi, allowed_hosts, .. } = spec;
-    let unless_empty = |fields: Value| Some(present(fields)).filter(|fields| *fields != json!({}));
-    let nodes: Vec<_> = sockets.iter().map(|socket| &socket.node).collect();
-    let (protocol, has_sockets) = (spec.policy().socket_protocol, !nodes.is_empty());
     let mut document = json!({
-        "size": format_bytes(size.0),
+        "size": format_bytes(spec.size.0),
         "replicas": spec.stated_replicas(),
-        "thin": thin,
+        "thin": spec.thin,
         "encrypted": spec.encrypted.then_some(true),
-        "readOnly": read_only,
-        "transport": if has_sockets { protocol.transport() } else if *iscsi { "iscsi" } else { "tcp" },
-        "vhost": has_sockets.then(|| json!({ "nodes": nodes })),
-        "allowedHosts": allowed_hosts,
-        "replication": unless_empty(json!({
-            "spreadLabel": replica_policy.spread_label,
-            "followPod": replica_policy.follow_pod.then_some(true),
-            "replaceAfter": replica_policy.replace_after.map(settings::exact_time),
-            "rebuildBandwidth": replica_policy.rebuild_bandwidth.map(|limit| format_bytes(limit.0)),
-        })),
-        "topology": unless_empty(json!({
-            "node": spec.selector.node,
-            "pool": spec.selector.pool,
-            "poolLabels": unless_empty(json!(spec.selector.labels)),
-        })),
-        "preferredNode": spec.selector.preferred,
+        "allowedHosts": spec.allowed_hosts,
         "reclaimPolicy": match spec.reclaim {
             ReclaimPolicy::Delete => "Delete",
             ReclaimPolicy::Retain => "Retain",
         },
         "source": spec.source.as_ref().map(|snapshot| json!({ "snapshot": snapshot })),
     });
-    for (field, value) in settings::fields(spec.settings) {
+    for (field, value) in basalt_plan::settings::fields(spec) {
         document[field] = value;
+    }
+    if !sockets.is_empty() {
+        document["transport"] = spec.policy().socket_protocol.transport().into();
+        document["vhost"] = json!({ "nodes": Vec::from_iter(sockets.iter().map(|socket| &socket.node)) });
     }
     present(document)
 }

@@ -36,10 +36,11 @@ pub(super) async fn get(
     let cached = ListParams::default().match_any();
     let mut nodes = Api::<StorageNode>::all(call.kube).list(&cached).await.map_err(apiserver)?.items;
     nodes.iter_mut().for_each(|node| node.spec = node.zoned_spec());
+    let topology = parameters.spec.topology.clone().unwrap_or_default();
     let pools = |node| {
-        eligible_pools(node, &parameters.topology)
+        eligible_pools(node, &topology)
             .filter(|(pool, _)| replicas > 1 || !pool.cache.as_ref().is_some_and(Cache::bars_single_replicas))
-            .map(|(pool, status)| free(pool, status, thin, parameters.checksums.unwrap_or(true)))
+            .map(|(pool, status)| free(pool, status, thin, parameters.spec.checksums.unwrap_or(true)))
             .collect()
     };
     let nodes: Vec<Vec<u64>> = nodes.iter().map(pools).collect();

@@ -4,12 +4,10 @@
 //! call finds it.
 
 use basalt_crds::firewall::EXPOSE_ANNOTATION;
-use basalt_crds::replication::Replication;
 use basalt_crds::restore::Restore;
-use basalt_crds::volume::{Topology, VolumePhase};
-use basalt_crds::{Backup, CLAIM_ANNOTATION, Snapshot, Volume, format_bytes};
+use basalt_crds::volume::{Transport, VolumePhase, VolumeSource};
+use basalt_crds::{Backup, CLAIM_ANNOTATION, Size, Snapshot, Volume, VolumeSpec, format_bytes};
 use kube::ResourceExt;
-use serde_json::json;
 use tonic::{Code, Status};
 
 use super::backups::{self, Handle};
@@ -66,7 +64,7 @@ async fn make(call: &Call, wanted: &CreateRequest) -> Result<Volume, Status> {
         }
     };
     // An apiserver drops the fields that its definition lacks.
-    if wanted.parameters.encrypted && !volume.spec.encrypted {
+    if wanted.parameters.spec.encrypted && !volume.spec.encrypted {
         return Err(Status::failed_precondition(
             "the definition of Volume knows no encryption: upgrade Basalt's CRDs",
         ));
@@ -174,8 +172,8 @@ impl CreateRequest {
     /// Returns the object of a volume that is restored from a backup. Such a volume is never blank, so no
     /// node formats it.
     fn restoring(&self, backup: &Backup, handle: Handle<'_>, defaults: Defaults) -> Result<Volume, Status> {
-        let size = self.range.fit(backups::size_to_restore(backup, self.parameters.encrypted)?)?;
-        let mut volume = self.sized(size, None, defaults)?;
+        let size = self.range.fit(backups::size_to_restore(backup, self.parameters.spec.encrypted)?)?;
+        let mut volume = self.sized(size, None, defaults);
         let (target, backup_id) = (handle.target.to_owned(), handle.id.to_owned());
         volume.spec.restore = Some(Restore { target, backup_id, standby: false });
         Ok(volume)
@@ -186,11 +184,11 @@ impl CreateRequest {
             None => self.range.fit_empty(&self.capabilities)?,
             Some(snapshot) => self.range.fit(snapshots::size(snapshot))?,
         };
-        self.sized(size, snapshot, defaults)
+        Ok(self.sized(size, snapshot, defaults))
     }
 
-    fn sized(&self, size: u64, snapshot: Option<&Snapshot>, defaults: Defaults) -> Result<Volume, Status> {
-        let Parameters { attach, thin, topology, trash_retention, replication, .. } = &self.parameters;
+    fn sized(&self, size: u64, snapshot: Option<&Snapshot>, defaults: Defaults) -> Volume {
+        let Parameters { attach, thin, spec, attributes, .. } = &self.parameters;
         let annotations = [
             (ATTACH_ANNOTATION, Some(attach.as_str())),
             (AUTHENTICATION_ANNOTATION, self.parameters.authentication.as_deref()),
@@ -198,31 +196,24 @@ impl CreateRequest {
             (CLAIM_ANNOTATION, self.claim.as_deref()),
             (CLONED_FROM_ANNOTATION, self.cloned_from()),
         ];
-        // By way of JSON, so that all other fields get the defaults of the resource.
-        let spec = serde_json::from_value(json!({
-            "size": format_bytes(size),
-            "thin": thin.unwrap_or(defaults.thin),
-            "encrypted": self.parameters.encrypted,
-            "cache": self.parameters.cache,
-            "writeCache": self.parameters.write_cache,
-            "checksums": self.parameters.checksums,
-            "scrubInterval": self.parameters.scrub_interval,
-            "limits": self.parameters.attributes.limits(),
-            "replicas": self.parameters.replicas_or(defaults.replicas),
-            "replication": (*replication != Replication::default()).then_some(replication),
-            "topology": (*topology != Topology::default()).then_some(topology),
-            "transport": if *attach == Attach::Iscsi { "iscsi" } else { "tcp" },
-            "preferredNode": self.preferred_node,
-            "trashRetention": trash_retention,
-            "source": snapshot.map(|snapshot| json!({ "snapshot": snapshot.name_any() })),
-        }));
-        let spec = spec.map_err(|error| Status::internal(error.to_string()))?;
-        Ok(Volume { metadata: metadata(&self.name, &annotations), spec, status: None })
+        let spec = VolumeSpec {
+            size: Size::Text(format_bytes(size)),
+            thin: thin.unwrap_or(defaults.thin),
+            limits: attributes.limits(),
+            replicas: self.parameters.replicas_or(defaults.replicas).map(i32::from),
+            transport: if *attach == Attach::Iscsi { Transport::Iscsi } else { Transport::Tcp },
+            preferred_node: self.preferred_node.clone(),
+            source: snapshot.map(|snapshot| VolumeSource { snapshot: snapshot.name_any() }),
+            ..spec.clone()
+        };
+        Volume { metadata: metadata(&self.name, &annotations), spec, status: None }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::capability::{Access, Mode};
 
