@@ -45,7 +45,8 @@ pub struct DesiredNode {
     /// Permission to use VFIO on a machine without an IOMMU, where a disk can write any memory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unsafe_no_iommu: bool,
-    /// True once pools are to allocate by chunk. Release 0.2.0 cannot open such a pool.
+    /// Field for release 0.3.0, which the control plane always sets. This program only stores it: after a
+    /// rollback, a daemon of 0.3.0 that read false would make new pools that allocate whole extents.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allocate_by_chunk: bool,
     /// True once pools are to log the checksums of lone replicas. Release 0.3.0 cannot write such a pool.

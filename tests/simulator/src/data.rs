@@ -54,7 +54,7 @@ fn play(seed: Seed, has_caches: bool) -> Result<Tally, Violation> {
     let (nodes, hosts) = (1 + random.below(2), 1 + random.below(2));
     let count = |number| usize::try_from(number).unwrap_or(1);
     let mut world = World::new(count(nodes), count(hosts), random.fork());
-    world.scripts.iter_mut().for_each(|script| script.plan_chunks(seed.0));
+    world.scripts.iter_mut().for_each(|script| script.plan_checksum_log(seed.0));
     let mut disk_random = SeededRandom::new(seed.0 ^ 0xd15c);
     if disk_random.chance(1, 4) {
         world.let_disks_come_and_go(disk_random);

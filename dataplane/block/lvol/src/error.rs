@@ -321,9 +321,6 @@ pub enum VolumeError {
     /// Another change of the volume is in progress.
     #[error("the volume {0} is being created or deleted")]
     Busy(VolumeId),
-    /// A request has not ended in time.
-    #[error("a request to a disk of the pool hangs; check the disks")]
-    RequestHangs,
     /// Too little space is free.
     #[error("the pool has {} MiB free, and the volume needs {} MiB", .free >> 20, .needed.div_ceil(1 << 20))]
     Full {

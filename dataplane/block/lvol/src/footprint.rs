@@ -7,7 +7,7 @@ use crate::extent_cache::ExtentCache;
 use crate::extent_map::{ExtentMap, NotCounted, Seen};
 use crate::layout::{CHUNKS, Chunk, ChunkAddress, Chunks, ExtentAddress, LEAF_EXTENTS};
 use crate::page_allocator::PageAllocator;
-use crate::refcounts::{Allocation, Refcounts};
+use crate::refcounts::Refcounts;
 
 /// Size of the counts in front of the value of an `Rc` or `Arc`.
 pub(crate) const REFCOUNTS_BYTES: usize = 2 * size_of::<usize>();
@@ -51,7 +51,7 @@ fn a_scattered_extent_with_bases_takes_at_most_392_bytes() {
 #[test]
 fn a_deletion_leaves_no_memory_behind() {
     let (_, scattered) = maps(EXTENTS, |source, _| Chunk::new(source, 0));
-    let mut refcounts = Refcounts::new(Allocation::ByChunk);
+    let mut refcounts = Refcounts::default();
     (0..2).for_each(|_| scattered.count_into(&mut Seen::new(), &mut refcounts));
     let before = refcounts.heap_bytes();
     scattered.release(&mut refcounts);
@@ -72,7 +72,7 @@ fn in_service(extents: usize, overwrite: Option<Overwrite>) -> usize {
         Some(overwrite) => <[_; 2]>::from(maps(extents, overwrite)).into(),
         None => vec![fresh(extents)],
     };
-    let (mut refcounts, mut seen) = (Refcounts::new(Allocation::ByChunk), Seen::new());
+    let (mut refcounts, mut seen) = (Refcounts::default(), Seen::new());
     all.iter().for_each(|map| map.count_into(&mut seen, &mut refcounts));
     let (cache, volume) = (ExtentCache::default(), &all[all.len() - 1]);
     for first in (0..extents as u64).step_by(LEAF_EXTENTS) {

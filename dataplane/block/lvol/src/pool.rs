@@ -7,27 +7,27 @@
 //! |---|---|
 //! | `state` | the parts of the state in memory: journal, checkpoints, grants, space |
 //! | `create`, `grow`, `import`, `isolation`, `import_count` | how a pool comes into service |
-//! | `load`, `journal_replay` | how its stored state is read |
+//! | `load`, `journal_replay`, `conversion` | how its stored state is read |
 //! | `volumes`, `deletion`, `snapshots`, `full_copy`, `trash` | operations on volumes |
 //! | `replicas`, `record_pages`, `changes` | state of replicas, and plans of rebuilds |
 //! | `metadata_server`, `grants`, `write_plan`, `space_waiters` | requests of channels |
 //! | `client` | use of a pool from another reactor |
 //! | `journal`, `checkpoint` | how changes become durable |
 //! | `quiesce`, `reclaim` | when space may be reused |
-//! | `allocation`, `reservations`, `metadata_room`, `expendable`, `disk_choice` | who may take which space |
-//! | `compaction` | how the space of dead chunks comes back |
+//! | `reservations`, `metadata_room`, `expendable`, `disk_choice` | who may take which space |
+//! | `compaction` | how the space of deleted snapshots comes back |
 //! | `checksum_table`, `regions`, `integrity`, `suspects` | checksums of data |
 //! | `checksum_log`, `coverage` | how these survive a crash |
 //! | `inspect`, `scrub`, `usage`, `accounting` | health |
 
 mod accounting;
-mod allocation;
 mod changes;
 mod checkpoint;
 mod checksum_log;
 mod checksum_table;
 mod client;
 mod compaction;
+mod conversion;
 mod coverage;
 mod create;
 mod deletion;

@@ -14,36 +14,9 @@ use crate::layout::{Chunk, ChunkAddress, ChunkSet, Chunks, ExtentAddress, mask_o
 /// Unshared sets for which room is kept. The room that a deletion needs beyond that is given back.
 const UNSHARED_KEPT_MAX: usize = 1024;
 
-/// Unit in which a pool allocates and counts space.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Allocation {
-    /// A leaf that names one chunk of an extent holds all of them.
-    #[default]
-    ByExtent,
-    ByChunk,
-}
-
-impl Allocation {
-    /// Calls `call` for the space that `one` holds and `other` does not.
-    pub(crate) fn each_only_in(self, one: &Chunks, other: &Chunks, call: impl FnMut(ChunkSet)) {
-        let only = |part: fn(Chunk) -> Option<ChunkAddress>| {
-            let pairs = one.0.iter().zip(&other.0);
-            pairs.filter_map(move |(one, other)| part(*one).filter(|address| !other.names(*address)))
-        };
-        match self {
-            _ if one.is_unmapped() => {}
-            Self::ByExtent => {
-                one.extents().filter(|extent| other.within(*extent) == 0).map(ChunkSet::whole).for_each(call);
-            }
-            Self::ByChunk => ChunkSet::join(only(Chunk::source).chain(only(Chunk::base))).for_each(call),
-        }
-    }
-}
-
 /// Reference counts of all chunks of a pool.
 #[derive(Debug, Default)]
 pub(crate) struct Refcounts {
-    allocation: Allocation,
     /// Leaves that name a chunk.
     references: ChunkCounters,
     /// Leaves among them that only trashed volumes have.
@@ -60,14 +33,6 @@ pub(crate) struct Refcounts {
 }
 
 impl Refcounts {
-    pub(crate) fn new(allocation: Allocation) -> Self {
-        Self { allocation, ..Self::default() }
-    }
-
-    pub(crate) fn allocation(&self) -> Allocation {
-        self.allocation
-    }
-
     /// Bits of the chunks of an extent that have references.
     pub(crate) fn live(&self, extent: ExtentAddress) -> u16 {
         let counts = self.references.get(extent);
@@ -133,12 +98,6 @@ impl Refcounts {
         freed.filter(|set| set.chunks != 0).collect()
     }
 
-    /// Forgets which chunks have lost references.
-    pub(crate) fn forget_losses(&mut self) {
-        self.freed.clear();
-        self.unshared.clear();
-    }
-
     fn reclaimable_in(&self, extent: ExtentAddress) -> u64 {
         if self.trashed.is_zero(extent) {
             return 0;
@@ -180,11 +139,22 @@ fn sources_in(chunks: &Chunks, of_extent: impl Fn(ExtentAddress) -> u16) -> u16 
     })
 }
 
+/// Calls `call` for the chunks that `one` names and `other` does not.
+fn each_only_in(one: &Chunks, other: &Chunks, call: impl FnMut(ChunkSet)) {
+    let only = |part: fn(Chunk) -> Option<ChunkAddress>| {
+        let pairs = one.0.iter().zip(&other.0);
+        pairs.filter_map(move |(one, other)| part(*one).filter(|address| !other.names(*address)))
+    };
+    if !one.is_unmapped() {
+        ChunkSet::join(only(Chunk::source).chain(only(Chunk::base))).for_each(call);
+    }
+}
+
 impl ReferenceCounter for Refcounts {
     fn replace(&mut self, before: &Chunks, after: &Chunks, is_trashed: bool) {
-        let (allocation, trashed) = (self.allocation, i32::from(is_trashed));
-        allocation.each_only_in(after, before, |set| self.add(set, 1, trashed));
-        allocation.each_only_in(before, after, |set| {
+        let trashed = i32::from(is_trashed);
+        each_only_in(after, before, |set| self.add(set, 1, trashed));
+        each_only_in(before, after, |set| {
             self.add(set, -1, -trashed);
             let live = set.chunks & self.live(set.extent);
             if live != 0 {
@@ -197,15 +167,15 @@ impl ReferenceCounter for Refcounts {
     }
 
     fn set_trashed(&mut self, chunks: &Chunks, is_trashed: bool) {
-        let (allocation, more) = (self.allocation, if is_trashed { 1 } else { -1 });
-        allocation.each_only_in(chunks, &Chunks::UNMAPPED, |set| self.add(set, 0, more));
+        let more = if is_trashed { 1 } else { -1 };
+        chunks.named().for_each(|set| self.add(set, 0, more));
     }
 }
 
 #[cfg(test)]
 impl crate::footprint::Footprint for Refcounts {
     fn heap_bytes(&self) -> usize {
-        let Self { allocation: _, references, trashed, reclaimable: _, freed, unshared, pending } = self;
+        let Self { references, trashed, reclaimable: _, freed, unshared, pending } = self;
         assert!(freed.is_empty() && pending.is_empty(), "the counts are at rest");
         let unshared = crate::footprint::allocation(unshared.capacity() * size_of::<ChunkSet>());
         references.heap_bytes() + trashed.heap_bytes() + unshared
@@ -223,36 +193,31 @@ mod tests {
     }
 
     /// Returns counts in which two leaves have all of one extent.
-    fn shared(allocation: Allocation) -> (Refcounts, Chunks) {
-        let (mut refcounts, whole) = (Refcounts::new(allocation), Chunks::whole(address(5000)));
+    fn shared() -> (Refcounts, Chunks) {
+        let (mut refcounts, whole) = (Refcounts::default(), Chunks::whole(address(5000)));
         (0..2).for_each(|_| refcounts.replace(NONE, &whole, false));
         (refcounts, whole)
     }
 
     #[test]
-    fn the_last_reference_frees_its_extent_or_its_chunk() {
-        for (allocation, freed) in [(Allocation::ByExtent, None), (Allocation::ByChunk, Some(0b100))] {
-            let (mut refcounts, whole) = shared(allocation);
-            let mut rest = whole;
-            rest.set(2, None);
-            refcounts.replace(&whole, &rest, false);
-            assert_eq!(refcounts.take_freed(), []);
-            refcounts.replace(&whole, &rest, false);
-            assert_eq!(refcounts.take_freed().pop().map(|set| set.chunks), freed);
-            (0..2).for_each(|_| refcounts.replace(&rest, NONE, false));
-            refcounts.replace(NONE, &rest, false);
-            assert_eq!(refcounts.take_freed(), [], "it was named again");
-            refcounts.replace(&rest, NONE, false);
-            assert_eq!(
-                refcounts.take_freed(),
-                [ChunkSet { extent: address(5000), chunks: !freed.unwrap_or(0) }]
-            );
-        }
+    fn the_last_reference_frees_its_chunk() {
+        let (mut refcounts, whole) = shared();
+        let mut rest = whole;
+        rest.set(2, None);
+        refcounts.replace(&whole, &rest, false);
+        assert_eq!(refcounts.take_freed(), []);
+        refcounts.replace(&whole, &rest, false);
+        assert_eq!(refcounts.take_freed().pop().map(|set| set.chunks), Some(0b100));
+        (0..2).for_each(|_| refcounts.replace(&rest, NONE, false));
+        refcounts.replace(NONE, &rest, false);
+        assert_eq!(refcounts.take_freed(), [], "it was named again");
+        refcounts.replace(&rest, NONE, false);
+        assert_eq!(refcounts.take_freed(), [ChunkSet { extent: address(5000), chunks: !0b100 }]);
     }
 
     #[test]
     fn a_base_is_a_reference() {
-        let (mut refcounts, whole) = shared(Allocation::ByChunk);
+        let (mut refcounts, whole) = shared();
         let mut written = whole;
         written.0[2] = Chunk::new(address(1).chunk(0), 0).inheriting(whole.0[2].source(), 0xfffe);
         refcounts.replace(&whole, &written, false);
@@ -263,7 +228,7 @@ mod tests {
 
     #[test]
     fn chunks_are_reclaimable_while_only_trashed_volumes_have_them() {
-        let (mut refcounts, whole) = shared(Allocation::ByExtent);
+        let (mut refcounts, whole) = shared();
         refcounts.set_trashed(&whole, true);
         assert_eq!(refcounts.reclaimable(), []);
         assert_eq!((refcounts.sole(&whole), refcounts.sole_without_trash(&whole)), (0, u16::MAX));
@@ -279,7 +244,7 @@ mod tests {
 
     #[test]
     fn a_shared_chunk_becomes_sole_when_the_change_is_durable() {
-        let (mut refcounts, whole) = shared(Allocation::ByChunk);
+        let (mut refcounts, whole) = shared();
         assert_eq!(refcounts.sole(&whole), 0);
         refcounts.replace(&whole, NONE, false);
         refcounts.note_unshared(5, false);

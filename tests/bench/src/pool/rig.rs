@@ -113,9 +113,7 @@ impl Rig {
             disks: vec![disk],
         };
         let handle = self.handle.clone();
-        let pool =
-            self.wait(async move { Pool::create(&handle, new).await }).context("cannot make the pool")?;
-        self.wait(async move { pool.allocate_by_chunk().await.map(|()| pool) }).map_err(told)
+        self.wait(async move { Pool::create(&handle, new).await }).context("cannot make the pool")
     }
 
     /// Makes a thin volume.

@@ -305,7 +305,7 @@ fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
         reservations: None,
         unsafe_no_iommu: false,
         sockets: Vec::new(),
-        allocate_by_chunk: false,
+        allocate_by_chunk: true,
         log_checksums: true,
         foreign_pools: Default::default(),
         former_access: Default::default(),

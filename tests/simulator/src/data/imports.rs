@@ -39,7 +39,7 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
     script.desired.listeners.clear();
     script.desired.pools[0].extent_bytes = if seed.0 & 1 == 0 { 64 << 10 } else { 1 << 20 };
     script.checksums = seed.0 & 2 == 0;
-    script.plan_chunks(seed.0);
+    script.plan_checksum_log(seed.0);
     let (ledger, mut tally) = (Rc::new(Ledger::new(script)), Tally::default());
     let mut node = Node::new(0, machine, Rc::new(NvmeTarget));
     node.reactors = if seed.0 % 3 == 1 { 2 } else { 1 };

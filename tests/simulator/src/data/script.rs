@@ -20,8 +20,8 @@ pub struct Script {
     pub desired: DesiredNode,
     /// True if new volumes get checksums.
     pub checksums: bool,
-    /// Revision from which the pool allocates by chunk.
-    chunks_from: u64,
+    /// Revision from which the pool logs checksums.
+    logs_from: u64,
     random: SeededRandom,
 }
 
@@ -62,27 +62,25 @@ impl Script {
             reservations: None,
             unsafe_no_iommu: false,
             sockets: Vec::new(),
-            allocate_by_chunk: false,
+            allocate_by_chunk: true,
             log_checksums: false,
             foreign_pools: Default::default(),
             former_access: Default::default(),
         };
-        Self { desired, checksums: false, chunks_from: u64::MAX, random }
+        Self { desired, checksums: false, logs_from: u64::MAX, random }
     }
 
     fn changed(&mut self) {
         self.desired.revision.index += 1 + self.random.below(5);
-        self.desired.allocate_by_chunk |= self.desired.revision.index >= self.chunks_from;
-        self.desired.log_checksums = self.desired.allocate_by_chunk;
+        self.desired.log_checksums |= self.desired.revision.index >= self.logs_from;
     }
 
-    /// Lets the seed decide when the pool begins to allocate by chunk, and to log checksums: mostly at once,
-    /// else later or never.
-    pub fn plan_chunks(&mut self, seed: u64) {
+    /// Lets the seed decide when the pool begins to log checksums: mostly at once, else later or never.
+    pub fn plan_checksum_log(&mut self, seed: u64) {
         match seed % 5 {
-            3 => self.chunks_from = 10 + seed % 41,
+            3 => self.logs_from = 10 + seed % 41,
             4 => (),
-            _ => self.desired.allocate_by_chunk = true,
+            _ => self.logs_from = 0,
         }
     }
 

@@ -28,11 +28,8 @@ struct Rig {
 }
 
 impl Rig {
-    async fn new(handle: &Handle, disk: Arc<dyn BlockDevice>, by_chunk: bool) -> Self {
+    async fn new(handle: &Handle, disk: Arc<dyn BlockDevice>) -> Self {
         let pool = create(handle, &[disk]).await.unwrap();
-        if by_chunk {
-            pool.allocate_by_chunk().await.unwrap();
-        }
         let volume = pool.create_volume(thin(1, 1024 * MIB)).await.unwrap();
         let neighbour = Bytes::open(handle, &*pool.create_volume(thin(2, 1024 * MIB)).await.unwrap());
         Self { handle: handle.clone(), pool, volume, neighbour, taken: Cell::new(0) }
@@ -73,36 +70,34 @@ fn long_name(number: usize) -> Vec<u8> {
 
 #[test]
 fn deletes_and_truncates_give_space_back_also_after_an_opening() {
-    for by_chunk in [false, true] {
-        run(1, |handle| async move {
-            let rig = Rig::new(&handle, ram(48 * MIB), by_chunk).await;
-            let files = fresh(&handle, rig.volume.clone()).await;
-            append_mib(&put(&files, b"deleted", &[]).await, 4).await;
-            append_mib(&put(&files, b"cut", &[]).await, 4).await;
-            create_many(&files, 1200).await;
-            files.sync().await.unwrap();
-            drop(files);
-            rig.fill_pool().await;
+    run(1, |handle| async move {
+        let rig = Rig::new(&handle, ram(48 * MIB)).await;
+        let files = fresh(&handle, rig.volume.clone()).await;
+        append_mib(&put(&files, b"deleted", &[]).await, 4).await;
+        append_mib(&put(&files, b"cut", &[]).await, 4).await;
+        create_many(&files, 1200).await;
+        files.sync().await.unwrap();
+        drop(files);
+        rig.fill_pool().await;
 
-            let files = open(&handle, rig.volume.clone()).await.unwrap();
-            // These give nothing back, and outlast any room that the journal has left.
-            for number in 0..100 {
-                files.delete(ROOT, &long_name(number)).await.unwrap();
-                files.sync().await.unwrap();
-            }
-            files.delete(ROOT, b"deleted").await.unwrap();
-            files.file(files.lookup(ROOT, b"cut").unwrap().id).unwrap().truncate(5).await.unwrap();
-            files.close().await.unwrap();
-            assert!(rig.fill_pool().await >= 6);
-            assert_eq!(get(&open(&handle, rig.volume.clone()).await.unwrap(), ROOT, b"cut").await, [7; 5]);
-        });
-    }
+        let files = open(&handle, rig.volume.clone()).await.unwrap();
+        // These give nothing back, and outlast any room that the journal has left.
+        for number in 0..100 {
+            files.delete(ROOT, &long_name(number)).await.unwrap();
+            files.sync().await.unwrap();
+        }
+        files.delete(ROOT, b"deleted").await.unwrap();
+        files.file(files.lookup(ROOT, b"cut").unwrap().id).unwrap().truncate(5).await.unwrap();
+        files.close().await.unwrap();
+        assert!(rig.fill_pool().await >= 6);
+        assert_eq!(get(&open(&handle, rig.volume.clone()).await.unwrap(), ROOT, b"cut").await, [7; 5]);
+    });
 }
 
 #[test]
 fn new_files_leave_room_for_a_delete() {
     run(1, |handle| async move {
-        let rig = Rig::new(&handle, ram(48 * MIB), true).await;
+        let rig = Rig::new(&handle, ram(48 * MIB)).await;
         let files = fresh(&handle, rig.volume.clone()).await;
         append_mib(&put(&files, b"large", &[]).await, 4).await;
         files.sync().await.unwrap();
@@ -117,7 +112,7 @@ fn new_files_leave_room_for_a_delete() {
 #[test]
 fn data_that_is_newer_than_a_snapshot_can_be_deleted() {
     run(1, |handle| async move {
-        let rig = Rig::new(&handle, ram(64 * MIB), true).await;
+        let rig = Rig::new(&handle, ram(64 * MIB)).await;
         let files = fresh(&handle, rig.volume.clone()).await;
         create_many(&files, 100).await;
         files.sync().await.unwrap();
@@ -137,7 +132,7 @@ fn data_that_is_newer_than_a_snapshot_can_be_deleted() {
 #[test]
 fn a_commit_waits_for_room_if_a_snapshot_shares_everything() {
     run(1, |handle| async move {
-        let rig = Rig::new(&handle, ram(48 * MIB), true).await;
+        let rig = Rig::new(&handle, ram(48 * MIB)).await;
         let files = fresh(&handle, rig.volume.clone()).await;
         append_mib(&put(&files, b"large", &[]).await, 4).await;
         put(&files, b"small", b"data").await.sync().await.unwrap();
@@ -163,7 +158,7 @@ fn a_commit_waits_for_room_if_a_snapshot_shares_everything() {
 #[test]
 fn small_files_give_their_space_back_to_a_full_pool() {
     run(1, |handle| async move {
-        let rig = Rig::new(&handle, ram(48 * MIB), true).await;
+        let rig = Rig::new(&handle, ram(48 * MIB)).await;
         let files = fresh(&handle, rig.volume.clone()).await;
         for number in 0..32 {
             put(&files, &long_name(number), &vec![1; 4 * CHUNK]).await;
@@ -184,7 +179,7 @@ fn a_power_failure_leaves_a_deleted_file_whole_or_gone() {
     run(1, |handle| async move {
         let blank = vec![0; 32 << 20];
         let disk = Arc::new(RecordingDevice::new(image(blank.clone())));
-        let rig = Rig::new(&handle, disk.clone(), true).await;
+        let rig = Rig::new(&handle, disk.clone()).await;
         let files = fresh(&handle, rig.volume.clone()).await;
         append_mib(&put(&files, b"large", &[]).await, 2).await;
         files.sync().await.unwrap();
@@ -215,7 +210,7 @@ fn a_power_failure_leaves_a_deleted_file_whole_or_gone() {
 #[test]
 fn discards_that_a_crash_cuts_off_are_repeated() {
     run(1, |handle| async move {
-        let rig = Rig::new(&handle, ram(32 * MIB), true).await;
+        let rig = Rig::new(&handle, ram(32 * MIB)).await;
         let files = fresh(&handle, rig.volume.clone()).await;
         // An open file keeps its blocks, so none is discarded before the crash.
         let file = put(&files, b"large", &[]).await;

@@ -95,6 +95,7 @@ impl ChunkAddress {
 
 impl ChunkSet {
     /// Returns all chunks of an extent.
+    #[cfg(test)]
     pub(crate) fn whole(extent: ExtentAddress) -> Self {
         Self { extent, chunks: u16::MAX }
     }

@@ -7,7 +7,7 @@
 //! - *inherited*: the *base* has it, a second source that the chunk was copied on write from;
 //! - *hole*: it was never written and reads as zeroes, whatever the disk holds.
 //!
-//! In a pool that allocates whole extents, chunk p has no base, and its source has position p.
+//! In a pool of a release before 0.3.0, chunk p has no base, and its source has position p.
 
 use std::fmt;
 
@@ -195,8 +195,8 @@ impl Chunks {
         mask_of(|chunk| self.0[chunk].source().is_some_and(|source| source.position() == chunk))
     }
 
-    /// Returns whether only a pool that allocates by chunk can have these chunks.
-    pub(crate) fn needs_allocation_by_chunk(&self) -> bool {
+    /// Returns whether a chunk has a base or lies away from its position, which only a chunk list can say.
+    pub(crate) fn needs_chunk_list(&self) -> bool {
         self.in_position() != self.mapped_mask() || self.0.iter().any(|chunk| chunk.base != 0)
     }
 
@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(chunks.extents().count(), 2);
         assert_eq!(chunks.within(address(0, 0)), 1 << 3);
         assert_eq!((chunks.extent_of(3), chunks.extent_of(4)), (Some(address(0, 0)), None));
-        assert!(!chunks.needs_allocation_by_chunk());
+        assert!(!chunks.needs_chunk_list());
     }
 
     #[test]

@@ -38,7 +38,7 @@ impl Chunks {
     pub(super) fn encode(&self) -> (u64, Vec<u8>) {
         match self.to_slot() {
             Some(slot) => (slot, Vec::new()),
-            None if self.needs_allocation_by_chunk() => (SLOT_CHUNK_LIST, self.chunk_list()),
+            None if self.needs_chunk_list() => (SLOT_CHUNK_LIST, self.chunk_list()),
             None => (SLOT_SOURCE_LIST, self.source_list()),
         }
     }

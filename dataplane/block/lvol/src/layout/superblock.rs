@@ -101,7 +101,8 @@ pub struct Superblock {
     pub has_keys: bool,
     /// Lead of a pool with checksums of data. A program without them would leave them stale.
     pub has_checksums: bool,
-    /// Lead of a pool that allocates by chunk. A program without that would misread its maps.
+    /// Lead of a pool that allocates by chunk. A release before 0.3.0 would misread its maps. An import sets
+    /// the bit in the pools of those releases.
     pub allocates_by_chunk: bool,
     /// Lead of a pool that logs checksums. A program without the log would leave it stale.
     pub logs_checksums: bool,

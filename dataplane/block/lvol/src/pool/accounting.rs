@@ -40,8 +40,8 @@ pub(super) struct Accounts {
 /// Account of one member of a family, in chunks.
 #[derive(Clone, Copy)]
 struct Account {
-    /// Checkpoint of its creation, id, number of changes, and the pool's allocation at the start.
-    state: (u64, VolumeId, u64, bool),
+    /// Checkpoint of its creation, id, and number of changes at the start.
+    state: (u64, VolumeId, u64),
     charged: u64,
     exclusive: u64,
 }
@@ -118,7 +118,7 @@ impl State {
         for data in
             self.listed().filter(|(_, volume)| is_counted(volume)).filter_map(|(_, volume)| volume.data())
         {
-            let state = (data.record.created, data.record.id, data.changes, self.space.is_by_chunk());
+            let state = (data.record.created, data.record.id, data.changes);
             families.entry(data.record.family).or_default().push(Account { state, charged: 0, exclusive: 0 });
         }
         self.accounts.measured.retain(|family, _| families.contains_key(family));
@@ -172,7 +172,7 @@ impl State {
                 chunks: leaf.get(leaf_index(measurement.extent)),
             });
             let all: Vec<_> = all.filter(|held| !held.chunks.is_unmapped()).collect();
-            charge(&all, self.space.is_by_chunk(), &mut measurement.accounts);
+            charge(&all, &mut measurement.accounts);
             (measurement.extent, *budget) = (measurement.extent + 1, budget.saturating_sub(all.len().max(1)));
             if *budget == 0 || measurement.extent == first + LEAF_EXTENTS as u64 {
                 return Some(());
@@ -192,14 +192,11 @@ struct Held {
 
 /// Charges the space of one extent. A source that no other has is freed by a deletion even if others inherit
 /// from it, as compaction then merges it with one of theirs.
-fn charge(all: &[Held], is_by_chunk: bool, accounts: &mut [Account]) {
-    let sources = |chunks: &Chunks| -> Vec<ChunkSet> {
-        if is_by_chunk { chunks.sources().collect() } else { chunks.extents().map(ChunkSet::whole).collect() }
-    };
+fn charge(all: &[Held], accounts: &mut [Account]) {
     // Bits of the chunks that are named, that are a source, and that are one in several leaves.
     let mut seen: BTreeMap<ExtentAddress, [u16; 3]> = BTreeMap::new();
     for Held { holder, chunks, .. } in all {
-        let sets = sources(chunks).into_iter().map(|set| (set, true));
+        let sets = chunks.sources().map(|set| (set, true));
         for (set, is_source) in sets.chain(chunks.bases().map(|set| (set, false))) {
             let [named, once, again] = seen.entry(set.extent).or_default();
             accounts[*holder].charged += u64::from((set.chunks & !*named).count_ones());
@@ -211,7 +208,7 @@ fn charge(all: &[Held], is_by_chunk: bool, accounts: &mut [Account]) {
         }
     }
     for Held { holder, chunks, .. } in all.iter().filter(|held| held.is_single) {
-        let exclusive = |set: &ChunkSet| u64::from((set.chunks & !seen[&set.extent][2]).count_ones());
-        accounts[*holder].exclusive += sources(chunks).iter().map(exclusive).sum::<u64>();
+        let exclusive = |set: ChunkSet| u64::from((set.chunks & !seen[&set.extent][2]).count_ones());
+        accounts[*holder].exclusive += chunks.sources().map(exclusive).sum::<u64>();
     }
 }

@@ -168,7 +168,6 @@ impl PoolClient {
         has_write_cache() -> bool = view.shared.volatile;
         boot_id() -> Option<BootId> = view.boot_id();
         layout() -> DiskLayout = view.summary.layout;
-        allocates_by_chunk() -> bool = view.summary.allocates_by_chunk;
         logs_checksums() -> bool = view.summary.logs_checksums;
         last_checkpoint() -> u64 = view.summary.last_checkpoint;
         revision() -> Revision = view.summary.revision;
@@ -206,7 +205,6 @@ impl PoolClient {
         export() -> Result<(), ReadOnlyReason>;
         add_disk(new: NewPoolDisk) -> Result<(), GrowError>;
         grow_disk(index: u32) -> Result<(), GrowError>;
-        allocate_by_chunk() -> Done;
         log_checksums() -> Done;
         create_volume(new: NewVolume) -> Device;
         snapshot(origin: VolumeId, new: NewSnapshot) -> Device;

@@ -1,16 +1,16 @@
 //! Compaction: frees the space that deleted snapshots leave behind, and keeps extents contiguous
 //! (docs/internals/compaction.md).
 //!
-//! The leaves that may need it are noted in the [`backlog`]. A *pass* surveys them, makes a [`plan`] or a
-//! [`chunk_plan`] for each extent, and moves chunks in a [`batch`] at a time, those with the most gain for
-//! each copied byte first.
+//! The leaves that may need it are noted in the [`backlog`]. A *pass* surveys them, lets the [`planner`] make
+//! a [`plan`] for each extent, and moves chunks in a [`batch`] at a time, those with the most gain for each
+//! copied byte first.
 
 mod backlog;
 mod batch;
-mod chunk_plan;
 mod copy;
 mod family;
 mod plan;
+mod planner;
 
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
@@ -23,7 +23,7 @@ pub(super) use backlog::Backlog;
 pub use backlog::CompactionStats;
 
 use super::state::EXTENT;
-use super::usage::{chunk_limit, is_near_full};
+use super::usage::is_near_full;
 use super::{Inner, State, Volume};
 use crate::extent_map::ExtentMap;
 use crate::id::VolumeId;
@@ -103,22 +103,17 @@ impl Inner {
     /// Ranks a leaf by what its compaction would copy and free.
     async fn survey(&self, site: Site) {
         let family = Family::of(&self.state.borrow(), site.family);
-        let without_trash = family.without_trash();
-        let (mut copied, mut freed, mut freed_after_purges) = (0, 0, 0);
+        let (mut copied, mut freed) = (0, 0);
         for extents in family.slices(site.extents()) {
-            for plan in family.plans(&self.state.borrow(), extents.clone()) {
+            for plan in family.plans(&self.state.borrow(), extents) {
                 let units =
                     plan.moves.iter().map(|moved| (moved.units & self.shared.all_units()).count_ones());
                 copied += u64::from(units.sum::<u32>().max(1));
                 freed += plan.freed;
             }
-            if without_trash != family && !self.state.borrow().space.is_by_chunk() {
-                let plans = without_trash.plans(&self.state.borrow(), extents);
-                freed_after_purges += plans.iter().map(|plan| plan.freed).sum::<u64>();
-            }
             self.handle.yield_now().await;
         }
-        self.state.borrow_mut().compaction.rank(site, copied, freed, freed_after_purges);
+        self.state.borrow_mut().compaction.rank(site, copied, freed);
     }
 }
 
@@ -152,14 +147,6 @@ impl State {
             self.compaction.begin_draining();
         }
         begins
-    }
-
-    /// Returns whether purges and the compaction after them would give writes an extent. Chunks that only
-    /// the trash has keep other chunks out of extents that are in use.
-    pub(super) fn is_full_by_trashed_chunks(&self) -> bool {
-        let gain = self.compaction.blocked_by_trash();
-        let limit = chunk_limit(self.space.total());
-        gain > 0 && self.has_trash() && self.used().saturating_sub(gain) < limit
     }
 
     fn pause_factor(&self) -> u32 {

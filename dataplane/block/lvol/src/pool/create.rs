@@ -208,7 +208,7 @@ pub(super) fn superblock_of(
         has_replicas: false,
         has_keys: false,
         has_checksums: false,
-        allocates_by_chunk: false,
+        allocates_by_chunk: role == Role::Lead,
         logs_checksums: false,
         cache: None,
         read_only: false,

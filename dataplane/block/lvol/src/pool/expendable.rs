@@ -119,8 +119,7 @@ impl State {
         }
         call.and_then(|call| self.write_of(call)).is_some_and(|(writer, extent, wanted)| {
             keepers.retain(|it| it.record.id != writer.record.id);
-            let chunks = if self.space.is_by_chunk() { wanted.chunks } else { u16::MAX };
-            snapshot.holds_alone(extent, chunks, &keepers)
+            snapshot.holds_alone(extent, wanted.chunks, &keepers)
         })
     }
 }

@@ -181,7 +181,7 @@ impl State {
         let writable = if planted!("lvol-snapshot-shares-writes") { chunks.mapped_mask() } else { writable };
         let previous = || extent.checked_sub(1).map_or(Chunks::UNMAPPED, |before| data.map.get(before).0);
         let wanted = with_zeroes_ahead(wanted, &chunks, all_units, previous);
-        let plan = WritePlan::new((chunks, writable), wanted, all_units, &self.space);
+        let plan = WritePlan::new((chunks, writable), wanted, all_units);
         let unreserved = plan.needs(self.owed_chunks(data, extent));
         match room {
             MetadataRoom::Exhausted if plan.changes_map() => return Err(Shortage::MetadataPages),
@@ -224,7 +224,7 @@ impl State {
     pub(super) fn is_helped_by_purges(&self, call: &MetadataCall, shortage: Shortage) -> bool {
         let fits = |(data, extent, wanted): (&VolumeData, u64, Wanted)| {
             let chunks = data.writable_chunks_without_trash(extent, self.space.refcounts());
-            let plan = WritePlan::new(chunks, wanted, 0, &self.space);
+            let plan = WritePlan::new(chunks, wanted, 0);
             plan.needs(0) <= self.space.available()
                 && self.admits(data, plan.needs(self.owed_chunks(data, extent)))
         };
@@ -235,8 +235,7 @@ impl State {
     /// sharing with the trash. 0 for any other.
     pub(super) fn purge_to_unshare(&self, call: &MetadataCall) -> u64 {
         let Some((data, extent, wanted)) = self.write_of(call) else { return 0 };
-        let plan =
-            WritePlan::new(data.writable_chunks(extent, self.space.refcounts()), wanted, 0, &self.space);
+        let plan = WritePlan::new(data.writable_chunks(extent, self.space.refcounts()), wanted, 0);
         match self.admits(data, plan.needs(self.owed_chunks(data, extent)))
             && plan.needs(0) <= self.space.available()
         {
@@ -287,7 +286,7 @@ impl State {
             .iter()
             .zip(&chunks.0)
             .any(|(old, new)| old.source().is_some() && old.source() != new.source());
-        if drops || (self.space.is_by_chunk() && chunks.to_slot().is_none()) {
+        if drops || chunks.to_slot().is_none() {
             self.compaction.postpone(data.record.family, extent);
         }
         data.set(extent, &chunks, &mut self.space);

@@ -30,7 +30,7 @@ use crate::pool_shared::{MappedDisk, PoolShared};
 
 impl Pool {
     /// Imports a pool. `disks` may come in any order. The lead must be present. Member disks may be missing,
-    /// which isolates the volumes on them.
+    /// which isolates the volumes on them. Releases before 0.3.0 refuse a pool that was imported writable.
     ///
     /// # Errors
     /// The disk that was refused or failed. After a refusal nothing was written.
@@ -39,8 +39,8 @@ impl Pool {
         cluster: ClusterId,
         disks: Vec<PoolDisk>,
     ) -> Result<Self, ImportError> {
-        let image = MetadataImage::read(handle, cluster, disks).await?;
-        let needs_checkpoint = image.needs_checkpoint();
+        let mut image = MetadataImage::read(handle, cluster, disks).await?;
+        let (needs_checkpoint, is_converted) = (image.needs_checkpoint(), image.convert());
         let pool = assemble(image, handle);
         pool.inner.start_log().await;
         if pool.inner.state.borrow().read_only.is_some() {
@@ -51,7 +51,7 @@ impl Pool {
         if needs_checkpoint {
             mark!("lvol-journal-replayed");
         }
-        if needs_checkpoint || counted {
+        if needs_checkpoint || is_converted || counted {
             // After a failure the pool is read-only, which its health reports.
             if pool.inner.checkpoint().await.is_err() {
                 mark!("lvol-catch-up-failed");
@@ -70,7 +70,7 @@ impl Pool {
 /// Builds a pool from a metadata image. Nothing is written.
 fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
     let read_only = image.read_only();
-    let (causes, allocation) = (image.isolation_causes(), image.allocation());
+    let causes = image.isolation_causes();
     // A bitmap that is wrong about intact volumes may be wrong about damaged ones.
     let bitmap_valid = image.loaded().all(|(_, loaded)| loaded.is_ok()) || !image.contradicts_bitmap();
     let MetadataImage { superblock, loader, present, top, replay, volumes, replaced, .. } = image;
@@ -86,7 +86,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         journal: Journal::new(position, !replay.records.is_empty()),
         checkpoints: Checkpoints::new(superblock.clone()),
         grants: Default::default(),
-        space: Space::new(allocator, allocation),
+        space: Space::new(allocator),
         chunk_bytes: shared.chunk_bytes(),
         pages: Rc::clone(&loader.pages),
         reservations: Default::default(),
@@ -224,12 +224,10 @@ impl Inner {
     /// Defers the free chunks that a power failure may bring back, so that the first checkpoint borrows none.
     fn hold_replaced(&self, replaced: &[ChunkSet]) {
         let mut state = self.state.borrow_mut();
-        if state.space.is_by_chunk() {
-            let chunks = replaced.iter().flat_map(|set| set.addresses());
-            let held = chunks.filter(|chunk| state.space.claim(*chunk)).map(ChunkSet::from).collect();
-            let change = state.journal.last();
-            state.space.defer(held, change, &self.shared.grace_periods);
-        }
+        let chunks = replaced.iter().flat_map(|set| set.addresses());
+        let held = chunks.filter(|chunk| state.space.claim(*chunk)).map(ChunkSet::from).collect();
+        let change = state.journal.last();
+        state.space.defer(held, change, &self.shared.grace_periods);
     }
 
     /// Withholds the extents that a damaged volume may use: those that were allocated at the checkpoint and

@@ -57,7 +57,7 @@ pub(super) struct Loader {
     pub(super) pages: Rc<PageAllocator>,
     /// Number of the checkpoint.
     pub(super) sequence: u64,
-    /// Pages of an extent if the metadata may borrow chunks, else 0.
+    /// Pages of an extent. The metadata may borrow its chunks.
     extent_pages: u64,
     /// Nodes that were read, by page. Volumes share them.
     pub(super) nodes: RefCell<BTreeMap<PageNumber, Rc<Node>>>,
@@ -128,7 +128,7 @@ impl Loader {
             records,
             pages,
             sequence,
-            extent_pages: if lead.allocates_by_chunk { extent_pages } else { 0 },
+            extent_pages,
             nodes: RefCell::default(),
             salvaged: RefCell::default(),
             unreadable: Cell::new(false),

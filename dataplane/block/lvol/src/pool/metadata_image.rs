@@ -23,7 +23,6 @@ use crate::id::ClusterId;
 use crate::layout::{
     ChunkSet, Chunks, DamageReason, DirectoryRecord, JournalRecord, MapRoot, Role, Superblock,
 };
-use crate::refcounts::Allocation;
 
 /// Metadata of a pool.
 pub(crate) struct MetadataImage {
@@ -120,14 +119,10 @@ impl MetadataImage {
         }
     }
 
-    pub(super) fn allocation(&self) -> Allocation {
-        if self.superblock.allocates_by_chunk { Allocation::ByChunk } else { Allocation::ByExtent }
-    }
-
     /// Isolates volumes with space that does not exist, or that is another's.
     fn check_references(&mut self) {
         let borrowed = &self.loader.pages.borrowed_chunks();
-        let space = ImportedSpace { disks: &self.loader.records, allocation: self.allocation(), borrowed };
+        let space = ImportedSpace { disks: &self.loader.records, borrowed };
         let intact = self
             .volumes
             .iter()

@@ -119,9 +119,6 @@ impl Inner {
     }
 
     fn borrow(&self, state: &mut State, chunks: u32) -> bool {
-        if !state.space.is_by_chunk() {
-            return false;
-        }
         let Some(set) = state.space.allocate_packed(chunks, 0) else { return false };
         mark!("lvol-metadata-borrowed");
         set.addresses().for_each(|chunk| self.pages.borrow(chunk));

@@ -12,7 +12,7 @@ use basalt_clock::{mark, planted};
 
 use super::space_waiters::{InProgress, WAIT_MAX};
 use super::state::{EXTENT, Until};
-use super::usage::{chunk_limit, is_near_full};
+use super::usage::chunk_limit;
 use super::{Inner, State, Volume};
 use crate::error::VolumeError;
 use crate::id::{PurgeOrder, VolumeId};
@@ -228,28 +228,6 @@ impl Inner {
             () if soon_free < needed && needed <= state.unreserved() => NextStep::Purge(needed - soon_free),
             () if space.deferred() > 0 => NextStep::Wait,
             () => NextStep::Drain,
-        }
-    }
-
-    /// Starts a purge in the background if the pool is near full only because trashed chunks keep compaction
-    /// from freeing extents. Such a pool gets no snapshots, although its trash counts as free.
-    pub(super) fn purge_for_compaction(self: &Rc<Self>) {
-        let state = self.state.borrow();
-        let (used, total) = (state.used(), state.space.total());
-        let after = used.saturating_sub(state.compaction.blocked_by_trash());
-        let is_settled =
-            !state.compaction.stats().is_pending && !state.any_deletion() && state.space.deferred() == 0;
-        if is_settled
-            && is_near_full(used, total)
-            && !is_near_full(after, total)
-            && !self.purging.replace(true)
-        {
-            let inner = Rc::clone(self);
-            drop(self.handle.spawn(async move {
-                inner.purge(0).await;
-                inner.purging.set(false);
-                inner.start_compaction();
-            }));
         }
     }
 

@@ -1,5 +1,5 @@
 //! Check of the space that imported maps name. Only the volumes of one family may share a chunk, and only in
-//! the same extent. Where the pool allocates by extent, the same holds for whole extents.
+//! the same extent.
 //!
 //! So the *owner* of a chunk is one extent of one family. The check takes the owners in turn, and marks the
 //! chunks of each in a bitmap. A chunk that is marked twice is contested.
@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use crate::extent_map::ExtentMap;
 use crate::id::VolumeId;
 use crate::layout::{ChunkAddress, ChunkSet, Chunks, DamageReason, DiskRecord, ExtentAddress, Leaf};
-use crate::refcounts::Allocation;
 
 /// Extents whose marks are allocated together.
 const BLOCK_EXTENTS: usize = 32;
@@ -17,7 +16,6 @@ const BLOCK_EXTENTS: usize = 32;
 /// Space of a pool, as its root and its metadata describe it.
 pub(super) struct ImportedSpace<'a> {
     pub(super) disks: &'a [DiskRecord],
-    pub(super) allocation: Allocation,
     pub(super) borrowed: &'a [ChunkAddress],
 }
 
@@ -53,7 +51,7 @@ impl ImportedSpace<'_> {
         for leaf in leaves {
             for (index, chunks) in leaf.mapped() {
                 is_sound &= self.fault_of(&chunks, &BTreeMap::new()).is_none();
-                self.allocation.each_only_in(&chunks, &Chunks::UNMAPPED, |set| claims.push((index, set)));
+                claims.extend(chunks.named().map(|set| (index, set)));
             }
             // Snapshots repeat most claims.
             if claims.len() > 2 * distinct {
@@ -67,9 +65,6 @@ impl ImportedSpace<'_> {
     }
 
     fn fault_of(&self, chunks: &Chunks, contested: &BTreeMap<ExtentAddress, u16>) -> Option<DamageReason> {
-        if self.allocation == Allocation::ByExtent && chunks.needs_allocation_by_chunk() {
-            return Some(DamageReason::Field("chunk list in a pool that allocates by extent"));
-        }
         chunks.named().find_map(|set| match self.disks.get(set.extent.disk()) {
             Some(disk) if set.extent.extent() < disk.extents => contested
                 .get(&set.extent)
@@ -160,7 +155,7 @@ mod tests {
             }
             let contested = sources.iter().filter(|(_, source)| owners[*source].len() > 1);
             let expected: BTreeMap<_, _> = contested.map(|(key, _)| (key.0, DamageReason::Overlap)).collect();
-            let space = ImportedSpace { disks: &[DISK], allocation: Allocation::ByChunk, borrowed: &[borrowed] };
+            let space = ImportedSpace { disks: &[DISK], borrowed: &[borrowed] };
             let volumes = [0, 1, 2].map(|at| (at, VolumeId::from_bytes([FAMILIES[at]; 16]), &maps[at]));
             prop_assert_eq!(space.check(&volumes), expected);
         }

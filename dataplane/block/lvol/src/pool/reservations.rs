@@ -43,11 +43,7 @@ impl State {
         if !data.is_guaranteed() {
             return 0;
         }
-        match data.writable_chunks_without_trash(extent, self.space.refcounts()).1 {
-            // An extent of its own has room for all chunks.
-            writable if writable != 0 && !self.space.is_by_chunk() => 0,
-            writable => !writable,
-        }
+        !data.writable_chunks_without_trash(extent, self.space.refcounts()).1
     }
 
     /// Number of the chunks of some extents that a volume's count has to follow. It stands at the volume's
@@ -95,15 +91,11 @@ impl State {
 
     /// Adds the chunks that the metadata of these overwrites may borrow.
     fn with_metadata(&self, owed: u64) -> u64 {
-        match owed > 0 && self.space.is_by_chunk() {
-            true => {
-                let room = (self.pages.free().0.saturating_sub(self.pages.dirty_count()) * PAGE_BYTES) as u64;
-                owed + (METADATA_ONCE + owed * METADATA_PER_CHUNK)
-                    .saturating_sub(room)
-                    .div_ceil(self.chunk_bytes)
-            }
-            false => owed,
+        if owed == 0 {
+            return 0;
         }
+        let room = (self.pages.free().0.saturating_sub(self.pages.dirty_count()) * PAGE_BYTES) as u64;
+        owed + (METADATA_ONCE + owed * METADATA_PER_CHUNK).saturating_sub(room).div_ceil(self.chunk_bytes)
     }
 
     /// Number of reserved chunks that the pool does not have. A write in flight has taken its chunks, and

@@ -82,8 +82,6 @@ enum Help {
     InProgress,
     /// Purges free extents or pages, or make chunks writable in place.
     Purge,
-    /// A purge lets compaction go on.
-    PurgeAndCompaction,
 }
 
 /// Result of a round over all waiters.
@@ -198,9 +196,9 @@ impl Inner {
             if now < waiter.deadline
                 && let Some(help) = self.help_for(&mut waiter, arrived)
             {
-                if help != Help::InProgress {
+                if help == Help::Purge {
                     let needed = round.purge.get_or_insert(0);
-                    if (help, shortage) == (Help::Purge, Shortage::Chunks) {
+                    if shortage == Shortage::Chunks {
                         *needed = (*needed + EXTENT).max(self.state.borrow().purge_to_unshare(&waiter.call));
                     }
                 }
@@ -240,11 +238,8 @@ impl Inner {
         let covering = self.start_compaction();
         waiter.pass =
             Some(pass.unwrap_or(covering)).filter(|pass| !self.state.borrow().compaction.has_ended(*pass));
-        let help = match waiter.pass {
-            Some(_) => Some(Help::InProgress),
-            None if self.is_being_freed(shortage, u64::MAX) => Some(Help::InProgress),
-            None => self.state.borrow().is_full_by_trashed_chunks().then_some(Help::PurgeAndCompaction),
-        };
+        let help =
+            (waiter.pass.is_some() || self.is_being_freed(shortage, u64::MAX)).then_some(Help::InProgress);
         let now = self.handle.now();
         let is_late = now + WAIT_WITH_PURGES_MAX >= waiter.final_deadline + COMPACTION_WAIT_MAX;
         let is_last_resort = help.is_none() || now + BACKUP_MARGIN >= waiter.deadline;

@@ -175,7 +175,6 @@ impl Pool {
     /// Compacts the pool and reclaims freed space, in the background. Call it periodically.
     pub fn reclaim_idle(&self) {
         self.release_unused_table();
-        self.inner.purge_for_compaction();
         self.inner.return_borrowed();
         self.inner.drain_if_due();
         self.inner.start_compaction();
@@ -212,11 +211,7 @@ impl Pool {
             usage.mapped += chunks.mapped() * chunk;
             let mut own = Chunks::UNMAPPED;
             ones(writable).for_each(|at| own.0[at] = chunks.0[at]);
-            state
-                .space
-                .refcounts()
-                .allocation()
-                .each_only_in(&own, &Chunks::UNMAPPED, |set| usage.exclusive += set.count() * chunk);
+            usage.exclusive += own.named().map(|set| set.count() * chunk).sum::<u64>();
         });
         Some(usage)
     }

@@ -1,13 +1,12 @@
 //! Write plan: which chunks of a write move, where to, and what they look like afterwards. Does no I/O.
 //!
-//! A chunk that is writable in place stays where it is, and any other one moves. In a pool that allocates by
-//! extent it moves to its position in an unshared extent, with a copy of its data. In one that allocates by
-//! chunk it may move anywhere, and inherits the units that the write does not touch.
+//! A chunk that is writable in place stays where it is. Any other one may move anywhere, and inherits the
+//! units that the write does not touch.
 
 use basalt_clock::{mark, planted};
 
-use super::state::{EXTENT, Space};
-use crate::layout::{CHUNKS, Chunk, ChunkAddress, ChunkSet, Chunks, ExtentAddress, ones};
+use super::state::Space;
+use crate::layout::{CHUNKS, Chunk, ChunkAddress, ChunkSet, Chunks, ones};
 use crate::metadata_client::{GrantedChunk, Wanted};
 
 /// Chunks of an extent that a write must cover, or that must be written before it, to count as sequential.
@@ -20,7 +19,6 @@ pub(super) struct WritePlan {
     wanted: Wanted,
     /// Bits of all units of a chunk.
     all_units: u16,
-    is_by_chunk: bool,
     /// All wanted chunks move together, to become adjacent.
     moves_all: bool,
 }
@@ -36,18 +34,13 @@ pub(super) struct Destinations {
 
 impl WritePlan {
     /// `writable` has the bits of the chunks that are writable in place.
-    pub(super) fn new(
-        (chunks, writable): (Chunks, u16),
-        wanted: Wanted,
-        all_units: u16,
-        space: &Space,
-    ) -> Self {
+    pub(super) fn new((chunks, writable): (Chunks, u16), wanted: Wanted, all_units: u16) -> Self {
         let sources = ones(wanted.chunks & writable).filter_map(|chunk| chunks.0[chunk].source());
         let is_adjacent = ChunkSet::join(sources).next().is_some_and(|set| {
             set.chunks >> set.chunks.trailing_zeros() == wanted.chunks >> wanted.chunks.trailing_zeros()
         });
         let moves_all = wanted.contiguous && !wanted.chunks.is_power_of_two() && !is_adjacent;
-        Self { chunks, writable, wanted, all_units, is_by_chunk: space.is_by_chunk(), moves_all }
+        Self { chunks, writable, wanted, all_units, moves_all }
     }
 
     /// Bits of the chunks that get a new source.
@@ -68,17 +61,7 @@ impl WritePlan {
 
     /// Number of chunks that the write takes from the pool, beyond those in the bits of `reserved`.
     pub(super) fn needs(&self, reserved: u16) -> u64 {
-        let chunks = (self.moving() & !reserved).count_ones().into();
-        match self.is_by_chunk {
-            true => chunks,
-            false if chunks == 0 || self.own_extent().is_some() => 0,
-            false => EXTENT,
-        }
-    }
-
-    /// Returns an unshared extent that has room for the moving chunks, in a pool that allocates by extent.
-    fn own_extent(&self) -> Option<ExtentAddress> {
-        ones(self.writable).next().filter(|_| !self.moves_all).and_then(|chunk| self.chunks.extent_of(chunk))
+        (self.moving() & !reserved).count_ones().into()
     }
 
     /// Allocates the destinations. `follows` tells whether the extent before is mostly written.
@@ -91,16 +74,6 @@ impl WritePlan {
         let moving = self.moving();
         if moving == 0 {
             return Some(Destinations::default());
-        }
-        if !self.is_by_chunk {
-            let (extent, allocated) = match self.own_extent() {
-                Some(own) => (own, Vec::new()),
-                None => space.allocate_one(stripe).map(|new| (new, vec![ChunkSet::whole(new)]))?,
-            };
-            return Some(Destinations {
-                sources: ChunkSet { extent, chunks: moving }.addresses().collect(),
-                allocated,
-            });
         }
         // The chunks' own positions beside their neighbours keep the extent contiguous.
         let homes = ones(self.chunks.in_position()).filter_map(|chunk| self.chunks.extent_of(chunk));
@@ -146,7 +119,6 @@ impl WritePlan {
             let kept = Chunk::new(source, before.holes() & untouched);
             let after = match before.source() {
                 None => Chunk::new(source, untouched),
-                Some(old) if old != source && !self.is_by_chunk => Chunk::new(source, 0),
                 Some(old) if old != source && before.base().is_none() => {
                     kept.inheriting(Some(old), before.own() & untouched)
                 }
@@ -192,13 +164,11 @@ pub(super) fn with_zeroes_ahead(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::extent_allocator::ExtentAllocator;
-    use crate::refcounts::Allocation;
 
     /// Writes units of chunk 1 of an extent, and returns its change.
     fn write(space: &mut Space, chunks: &mut Chunks, writable: u16, units: u16) -> GrantedChunk {
         let wanted = Wanted { chunks: 0b10, head: units, tail: units, contiguous: false, is_small: false };
-        let plan = WritePlan::new((*chunks, writable), wanted, u16::MAX, space);
+        let plan = WritePlan::new((*chunks, writable), wanted, u16::MAX);
         let granted = plan.granted(&plan.place(space, 0, |_| false).unwrap())[0];
         chunks.0[1] = granted.after;
         granted
@@ -206,7 +176,7 @@ mod tests {
 
     #[test]
     fn a_shared_chunk_is_inherited_and_never_gets_a_third_source() {
-        let mut space = Space::new(ExtentAllocator::default(), Allocation::ByChunk);
+        let mut space = Space::default();
         space.add_disk();
         space.grow_disk(0, 4);
         let home = space.allocate_one(0).unwrap();

@@ -36,7 +36,7 @@ fn an_inspection_shows_what_the_disks_say_and_writes_nothing() {
         let again = inspect(&handle, named_all(&disks)).await.unwrap();
         assert_eq!(sequence(&found), sequence(&again), "nothing was written");
         assert_eq!((found.name.as_str(), found.version, found.disks.len()), ("pool", 1, 2));
-        assert_eq!((found.extents_used, found.journal_records), (3, 1));
+        assert_eq!((found.extents_used, found.journal_records), (2, 1));
         assert!(found.findings.is_empty(), "{:?}", found.findings);
         let kinds: Vec<_> = found.volumes.iter().map(|volume| volume.detail.as_ref().unwrap().kind).collect();
         assert_eq!(kinds, ["thick", "thin", "snapshot"]);
@@ -158,9 +158,9 @@ async fn small_extents(handle: &Handle, disks: &[Arc<dyn BlockDevice>]) -> Pool 
 }
 
 #[test]
-fn full_metadata_areas_refuse_first_writes_and_nothing_else() {
+fn a_pool_that_its_metadata_has_filled_refuses_first_writes_and_nothing_else() {
     run(3, |handle| async move {
-        let disks = [ram(64 * MIB)];
+        let disks = [ram(12 * MIB)];
         let pool = small_extents(&handle, &disks).await;
         let device = pool.create_volume(thin(1, 64 << 30)).await.unwrap();
         let bytes = Bytes::open(&handle, &*device);
@@ -174,7 +174,10 @@ fn full_metadata_areas_refuse_first_writes_and_nothing_else() {
             }
         };
         assert_eq!(refused, IoError::CapacityExceeded);
-        assert!(written > 200 && pool.free() > 20 * MIB, "{written} leaves, {} bytes free", pool.free());
+        let usage = pool.usage();
+        assert!(usage.is_full() && usage.metadata_borrowed > MIB, "{written} leaves, {usage:?}");
+        let data_bytes = |pool: &Pool| pool.capacity() - pool.free() - pool.usage().metadata_borrowed;
+        assert_eq!(data_bytes(&pool), written * 4096);
         assert!(matches!(pool.health(), PoolHealth::Online));
         bytes.write(512, &[8; 512]).await.unwrap();
         bytes.write(64 << 10, &[9; 512]).await.unwrap_err();
@@ -185,12 +188,12 @@ fn full_metadata_areas_refuse_first_writes_and_nothing_else() {
         drop((bytes, device));
         assert!(matches!(pool.health(), PoolHealth::Online));
         pool.delete_volume(volume_id(1), Generation(10)).await.unwrap();
-        assert_eq!(pool.free(), pool.capacity());
+        assert_eq!(data_bytes(&pool), 0);
         let device = pool.create_volume(thin(2, 64 << 30)).await.unwrap();
         Bytes::open(&handle, &*device).write(5 * leaf, &[7; 512]).await.unwrap();
         drop((device, pool));
         let pool = Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap();
-        assert_eq!((pool.volumes().len(), pool.capacity() - pool.free()), (1, 64 << 10));
+        assert_eq!((pool.volumes().len(), data_bytes(&pool)), (1, 4096));
     });
 }
 

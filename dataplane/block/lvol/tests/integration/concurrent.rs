@@ -149,9 +149,6 @@ fn try_extent(seed: u64, extent: u64) -> Result<(), String> {
         let named = named_all(&disks).into_iter();
         let named = named.map(|disk| NewPoolDisk { disk, overwrite_foreign_data: false }).collect();
         let pool = create_of(&handle, named, extent).await.unwrap();
-        if seed % 4 >= 2 {
-            pool.allocate_by_chunk().await.unwrap();
-        }
         pool.create_volume(volume(250, 3 * MIB)).await.unwrap();
         let device = pool.create_volume(thin(1, SECTORS * SECTOR as u64)).await.unwrap();
         let values = vec![vec![0]; usize::try_from(SECTORS).unwrap()];

@@ -13,7 +13,8 @@ use basalt_lvol::{
 use basalt_reactor::Handle;
 
 /// Offsets of fields in the superblock.
-const RO_COMPAT: usize = 32;
+pub(crate) const RO_COMPAT: usize = 32;
+pub(crate) const INCOMPAT: usize = 40;
 const ROLE: usize = 140;
 const ENCRYPTION_KEY: usize = 96;
 
@@ -44,7 +45,7 @@ async fn made(handle: &Handle) -> Vec<Vec<u8>> {
 }
 
 /// Changes a field of a superblock and corrects the checksum.
-fn patch(disk: &mut [u8], slots: &[u64], offset: usize, bytes: &[u8]) {
+pub(crate) fn patch(disk: &mut [u8], slots: &[u64], offset: usize, bytes: &[u8]) {
     for slot in slots {
         let page = &mut disk[usize::try_from(*slot).unwrap()..][..4096];
         page[offset..offset + bytes.len()].copy_from_slice(bytes);

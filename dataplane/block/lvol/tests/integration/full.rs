@@ -22,7 +22,7 @@ async fn full(handle: &Handle, read: Duration) -> (Pool, [Arc<LogicalVolume>; 2]
     let other = pool.create_volume(thin(2, 100 * MIB)).await.unwrap();
     let bytes = Bytes::open(handle, &*owner);
     for extent in 0..EXTENTS {
-        bytes.write(extent * MIB, &[1; 512]).await.unwrap();
+        bytes.write(extent * MIB, &vec![1; 1 << 20]).await.unwrap();
     }
     (pool, [owner, other])
 }
@@ -57,7 +57,7 @@ fn a_write_waits_for_freed_space_that_a_slow_request_holds_up() {
         assert!((290..350).contains(&took.as_millis()), "{took:?}");
         // The extent was not reused before the read had ended.
         assert_eq!(reading.await.unwrap(), [1; 512]);
-        assert_eq!(pool.free(), pool.capacity() - MIB);
+        assert_eq!(pool.free(), pool.capacity() - MIB / 16);
     });
 }
 
@@ -103,7 +103,7 @@ fn more_writes_than_come_by_space_are_told_so() {
         let writes: Vec<_> = (0..9)
             .map(|extent| {
                 let bytes = Bytes::open(&handle, &*other);
-                handle.spawn(async move { bytes.write(extent * MIB, &[2; 512]).await })
+                handle.spawn(async move { bytes.write(extent * MIB, &vec![2; 1 << 20]).await })
             })
             .collect();
         let mut written = Vec::new();

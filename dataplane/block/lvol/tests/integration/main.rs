@@ -9,6 +9,7 @@ mod checksums;
 mod chunks;
 mod compaction;
 mod concurrent;
+mod conversion;
 mod crash;
 mod damaged;
 mod epochs;

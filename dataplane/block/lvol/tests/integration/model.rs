@@ -41,9 +41,9 @@ struct Session {
 }
 
 impl Session {
-    async fn begin(handle: Handle, seed: u64, member_bytes: u64) -> Self {
+    async fn begin(handle: Handle, seed: u64) -> Self {
         let mut random = SeededRandom::new(seed);
-        let disks = vec![ram(8 * MIB), ram(member_bytes)];
+        let disks = vec![ram(8 * MIB), ram(4 * MIB)];
         let extent = [64 << 10, 128 << 10, 256 << 10][usize::try_from(random.below(3)).unwrap()];
         let new = named_all(&disks).into_iter();
         let new = new.map(|disk| NewPoolDisk { disk, overwrite_foreign_data: false }).collect();
@@ -357,25 +357,12 @@ fn differences<'a>(one: &'a [u8], two: &'a [u8]) -> impl Iterator<Item = usize> 
 
 #[test]
 fn a_pool_holds_what_a_map_of_bytes_holds() {
-    try_sessions(6 * MIB, |_| STEPS);
-}
-
-#[test]
-fn so_does_a_pool_that_allocates_by_chunk_from_the_start_or_later() {
-    try_sessions(4 * MIB, |seed| [0, 0, STEPS / 2][usize::try_from(seed % 3).unwrap()]);
-}
-
-/// `switch` gives the step of a seed at which its pool begins to allocate by chunk.
-fn try_sessions(member_bytes: u64, switch: fn(u64) -> u64) {
     let mut refused = 0;
     for seed in 0..SEEDS {
         let session = move || {
             run(seed, move |handle| async move {
-                let mut session = Session::begin(handle, seed, member_bytes).await;
-                for step in 0..STEPS {
-                    if step == switch(seed) {
-                        session.pool.allocate_by_chunk().await.unwrap();
-                    }
+                let mut session = Session::begin(handle, seed).await;
+                for _ in 0..STEPS {
                     session.step().await;
                 }
                 session.end().await

@@ -37,15 +37,16 @@ async fn sample(handle: &Handle, disks: &[Arc<dyn BlockDevice>]) -> Pool {
     pool.create_volume(volume(1, 2 * EXTENT)).await.unwrap();
     let device = pool.create_volume(thin(2, 40 * MIB)).await.unwrap();
     let bytes = Bytes::open(handle, &*device);
-    for extent in 0..28 {
+    for extent in 0..40 {
         bytes.write(extent * EXTENT, &vec![2; 1 << 16]).await.unwrap();
     }
     bytes.write(39 * MIB, &[3; 4096]).await.unwrap();
-    // Scattered extents, so many that a leaf needs an overflow page.
+    // Scattered extents, so many that a leaf needs an overflow page. They are written from their ends, so
+    // that no write counts as sequential.
     for round in 0..8_u8 {
         pool.snapshot(volume_id(2), snapshot(10 + round)).await.unwrap();
-        for extent in 0..28 {
-            bytes.write(extent * EXTENT + u64::from(round) * 4096, &[40 + round; 4096]).await.unwrap();
+        for extent in 0..40 {
+            bytes.write(extent * EXTENT + u64::from(15 - round) * 4096, &[40 + round; 4096]).await.unwrap();
         }
         pool.rename(volume_id(2), &format!("round {round}")).await.unwrap();
         if round > 1 {
@@ -72,9 +73,9 @@ async fn is_whole(handle: &Handle, pool: Pool, disks: &[Arc<dyn BlockDevice>]) {
         assert!(matches!(pool.health(), PoolHealth::Online));
         for (number, rounds) in [(2, 8), (10, 0), (11, 1)] {
             let bytes = Bytes::open(handle, &*device(&pool, number));
-            for extent in 0..28 {
+            for extent in 0..40 {
                 let found = bytes.read(extent * EXTENT, 1 << 16).await.unwrap();
-                for (chunk, found) in (0..16).zip(found.chunks(4096)) {
+                for (chunk, found) in (0..16).zip(found.rchunks(4096)) {
                     let expected = if chunk < rounds { 40 + chunk } else { 2 };
                     assert!(found.iter().all(|byte| *byte == expected), "volume {number}, chunk {chunk}");
                 }
@@ -169,7 +170,7 @@ fn superblocks_and_the_journal_are_made_good() {
         assert!(slot.read(SLOT_OFFSETS[1], 512).await.unwrap() != old, "it was written anew");
         // Groups after the last checkpoint. Each copy is one block.
         let bytes = Bytes::open(&handle, &*device(&pool, 2));
-        for extent in 30..33 {
+        for extent in 50..53 {
             bytes.write(extent * EXTENT, &[1; 4096]).await.unwrap();
             bytes.flush().await.unwrap();
         }

@@ -17,9 +17,9 @@ async fn striped(handle: &Handle, disks: &[Arc<dyn BlockDevice>]) -> Pool {
     create_as(handle, new, EXTENT_BYTES, DiskLayout::Striped).await.unwrap()
 }
 
-/// Marks an extent of a volume, so that it can be found on a disk.
+/// Marks an extent of a volume, so that it can be found on a disk. A whole first chunk begins an extent there.
 async fn mark(bytes: &Bytes, volume: u8, extent: u64) {
-    let mark = [u64::from(volume), extent].map(u64::to_le_bytes).concat().repeat(32);
+    let mark = [u64::from(volume), extent].map(u64::to_le_bytes).concat().repeat(4096);
     bytes.write(extent * MIB, &mark).await.unwrap();
 }
 
@@ -225,7 +225,6 @@ fn without_stripes_volumes_spread_over_the_disks_and_each_stays_on_one() {
     run(1, |handle| async move {
         let disks = [(); 3].map(|()| ram(32 * MIB));
         let mut pool = crate::support::create(&handle, &disks).await.unwrap();
-        pool.allocate_by_chunk().await.unwrap();
         for number in 0..6 {
             let new = if number < 2 { volume(number, 4 * MIB) } else { thin(number, 4 * MIB) };
             pool.create_volume(new).await.unwrap();

@@ -46,7 +46,6 @@ fn on_disks(count: usize, test: impl AsyncFnOnce(&Rig) + 'static) {
             new.push(new_disk(&index.to_string(), Arc::new(Counted(disk, Arc::clone(&traffic)))));
         }
         let pool = create_as(&handle, new, EXTENT_BYTES, DiskLayout::Striped).await.unwrap();
-        pool.allocate_by_chunk().await.unwrap();
         let bytes = Bytes::open(&handle, &*pool.create_volume(thin(1, 64 * MIB)).await.unwrap());
         test(&Rig { handle, pool, bytes, traffic, disks }).await;
     });

@@ -32,7 +32,7 @@ fn space_is_taken_by_writes_and_given_back_by_trims() {
         assert_eq!(bytes.read(5000 * MIB - 512, 1024).await.unwrap(), [0; 1024]);
         bytes.write(5 * MIB - 512, &[7; 1024]).await.unwrap();
         bytes.write(9999 * MIB, &[8; 4096]).await.unwrap();
-        assert_eq!(pool.free(), all - 3 * MIB);
+        assert_eq!(pool.free(), all - 3 * CHUNK);
         assert_eq!(
             bytes.read(5 * MIB - 1024, 2048).await.unwrap(),
             [[0; 512], [7; 512], [7; 512], [0; 512]].concat()
@@ -46,7 +46,7 @@ fn space_is_taken_by_writes_and_given_back_by_trims() {
         assert_eq!(bytes.read(9999 * MIB, 4096).await.unwrap(), [vec![0; 512], vec![8; 3584]].concat());
         drop((bytes, volume, pool));
         let pool = Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap();
-        assert_eq!(pool.free(), all - MIB);
+        assert_eq!(pool.free(), all - CHUNK);
         let bytes = Bytes::open(&handle, &*device(&pool, 1));
         assert_eq!(bytes.read(5 * MIB - 1024, 2048).await.unwrap(), [0; 2048]);
         assert_eq!(bytes.read(9999 * MIB, 4096).await.unwrap(), [vec![0; 512], vec![8; 3584]].concat());
@@ -134,7 +134,7 @@ fn snapshots_keep_and_clones_diverge() {
         let old = Bytes::open(&handle, &*snap);
         assert_eq!(old.write(0, &[1; 512]).await, Err(IoError::ReadOnly));
         bytes.write(3 * CHUNK + 512, &[0xaa; 512]).await.unwrap();
-        assert_eq!(pool.free(), before - MIB);
+        assert_eq!(pool.free(), before - CHUNK);
         assert_eq!(bytes.read(3 * CHUNK, 1024).await.unwrap(), [[3; 512], [0xaa; 512]].concat());
         assert_eq!(old.read(3 * CHUNK, 1024).await.unwrap(), [[3; 512], [0; 512]].concat());
         let clone = pool.clone_snapshot(volume_id(2), thin(3, 5 * MIB)).await.unwrap();
@@ -193,7 +193,7 @@ fn a_chain_of_snapshots_collapses_and_every_depth_reads() {
         for n in 0..16 {
             check(&pool, 100 + n, n + 1).await;
         }
-        assert_eq!(pool.free(), pool.capacity() - 16 * MIB);
+        assert_eq!(pool.free(), pool.capacity() - 16 * CHUNK);
         for n in (1..15).step_by(2) {
             pool.delete_volume(volume_id(100 + n), Generation(10)).await.unwrap();
         }
@@ -203,7 +203,7 @@ fn a_chain_of_snapshots_collapses_and_every_depth_reads() {
             check(&pool, 100 + n, n + 1).await;
         }
         check(&pool, 1, 16).await;
-        // After a full overwrite the volume has one extent, and the snapshots share the others.
+        // After a full overwrite the volume has chunks of its own, and the snapshots share the others.
         Bytes::open(&handle, &*device(&pool, 1)).write(0, &vec![9; 1 << 20]).await.unwrap();
         for n in (0..16).step_by(2).chain([15]) {
             pool.delete_volume(volume_id(100 + n), Generation(10)).await.unwrap();
@@ -251,7 +251,7 @@ fn a_pool_says_that_it_is_full_when_it_refuses_first_writes() {
             let bytes = Bytes::open(&handle, &*volume);
             for extent in 0.. {
                 let full = pool.usage().is_full();
-                match bytes.write(extent * MIB, &[1; 512]).await {
+                match bytes.write(extent * MIB, &vec![1; 1 << 20]).await {
                     Ok(()) => assert!(!full, "{size} MiB: full with {extent} extents"),
                     Err(error) => {
                         assert_eq!(
@@ -282,7 +282,7 @@ fn a_full_pool_refuses_first_writes_only() {
         let bytes = Bytes::open(&handle, &*volume);
         let mut written = 0;
         let refused = loop {
-            match bytes.write(written * MIB, &[1; 512]).await {
+            match bytes.write(written * MIB, &vec![1; 1 << 20]).await {
                 Ok(()) => written += 1,
                 Err(error) => break error,
             }
@@ -295,7 +295,7 @@ fn a_full_pool_refuses_first_writes_only() {
         Bytes::open(&handle, &*thick).write(MIB, &[3; 512]).await.unwrap();
         bytes.unmap(0, 3 * MIB).await.unwrap();
         for extent in 40..43 {
-            bytes.write(extent * MIB, &[4; 512]).await.unwrap();
+            bytes.write(extent * MIB, &vec![4; 1 << 20]).await.unwrap();
         }
         assert_eq!(bytes.write(50 * MIB, &[4; 512]).await, Err(IoError::CapacityExceeded));
         pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
@@ -406,11 +406,11 @@ fn the_unit_of_allocation_is_the_pools_own() {
         let device = pool.create_volume(thin(1, 100 * MIB)).await.unwrap();
         let bytes = Bytes::open(&handle, &*device);
         bytes.write(MIB, &[1; 512]).await.unwrap();
-        assert_eq!(pool.free(), all - (64 << 10));
+        assert_eq!(pool.free(), all - 4096);
         assert_eq!(pool.volume_usage(volume_id(1)).unwrap().mapped, 4096);
         drop((bytes, device, pool));
         let pool = Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap();
-        assert_eq!((pool.extent_bytes(), pool.free()), (64 << 10, all - (64 << 10)));
+        assert_eq!((pool.extent_bytes(), pool.free()), (64 << 10, all - 4096));
     });
 }
 
@@ -444,7 +444,7 @@ fn a_pool_grows_by_a_disk() {
         let volume = pool.create_volume(thin(1, 100 * MIB)).await.unwrap();
         let bytes = Bytes::open(&handle, &*volume);
         for extent in 0..2 {
-            bytes.write(extent * MIB, &[1; 512]).await.unwrap();
+            bytes.write(extent * MIB, &vec![1; 1 << 20]).await.unwrap();
         }
         assert_eq!(bytes.write(2 * MIB, &[1; 512]).await, Err(IoError::CapacityExceeded));
         let new = NewPoolDisk { disk: named("disk-1", &disks[1]), overwrite_foreign_data: false };
@@ -452,7 +452,7 @@ fn a_pool_grows_by_a_disk() {
         assert!(pool.add_disk(new).await.is_err());
         assert_eq!((pool.capacity(), pool.disks().len()), (22 * MIB, 2));
         for extent in 2..20 {
-            bytes.write(extent * MIB, &[u8::try_from(extent).unwrap(); 512]).await.unwrap();
+            bytes.write(extent * MIB, &vec![u8::try_from(extent).unwrap(); 1 << 20]).await.unwrap();
         }
         bytes.flush().await.unwrap();
         drop((bytes, volume, pool));

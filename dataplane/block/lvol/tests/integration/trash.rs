@@ -28,7 +28,7 @@ async fn imported(handle: &Handle, disks: &[Arc<dyn BlockDevice>]) -> Pool {
     Pool::import(handle, CLUSTER, named_all(disks)).await.unwrap()
 }
 
-/// Creates a thin volume and writes one block to each of its extents.
+/// Creates a thin volume and fills its first extents.
 async fn written(handle: &Handle, pool: &Pool, number: u8, extents: u64) -> Arc<LogicalVolume> {
     let device = pool.create_volume(thin(number, 100 * MIB)).await.unwrap();
     fill(handle, &device, number, 0..extents).await.unwrap();
@@ -43,7 +43,7 @@ async fn fill(
 ) -> Result<(), IoError> {
     let bytes = Bytes::open(handle, &**device);
     for extent in extents {
-        bytes.write(extent * MIB, &[byte; 512]).await?;
+        bytes.write(extent * MIB, &vec![byte; 1 << 20]).await?;
     }
     Ok(())
 }
@@ -256,12 +256,13 @@ fn a_deleted_volume_can_be_deleted_for_good_or_again() {
 fn volumes_in_service_that_fill_the_pool_leave_the_trash_alone() {
     run(8, |handle| async move {
         let (pool, _disks) = pool(&handle).await;
-        let live = written(&handle, &pool, 2, 1).await;
+        let live = written(&handle, &pool, 2, 0).await;
+        Bytes::open(&handle, &*live).write(0, &[2; 512]).await.unwrap();
         written(&handle, &pool, 3, 1).await;
         pool.create_volume(volume(1, LIMIT * MIB)).await.unwrap();
         delete(&pool, 3, 1).await;
-        // A new chunk of an extent that the volume has.
-        Bytes::open(&handle, &*live).write(MIB / 2, &[2; 512]).await.unwrap();
+        // A hole in a chunk that the volume has.
+        Bytes::open(&handle, &*live).write(8192, &[2; 512]).await.unwrap();
         handle.sleep(Duration::from_millis(50)).await;
         assert_eq!(trash(&pool), [volume_id(3)]);
         assert_eq!(fill(&handle, &live, 2, 1..2).await, Err(IoError::CapacityExceeded));
@@ -283,10 +284,8 @@ fn a_first_write_does_not_wait_for_each_deleted_snapshot() {
         }
         written(&handle, &pool, 2, LIMIT - 1).await;
         delete(&pool, 2, 1000).await;
-        let (began, bytes) = (handle.now(), Bytes::open(&handle, &*live));
-        bytes.write(2 * MIB, &[1; 512]).await.unwrap();
-        bytes.write(3 * MIB, &[1; 512]).await.unwrap();
-        bytes.write(4 * MIB, &[1; 512]).await.unwrap();
+        let began = handle.now();
+        fill(&handle, &live, 1, 2..5).await.unwrap();
         assert!(handle.now() - began < Duration::from_secs(5), "{:?}", handle.now() - began);
     });
 }

@@ -66,8 +66,6 @@ pub struct PoolCounts {
     pub name: String,
     /// Use of the pool's space.
     pub usage: PoolUsage,
-    /// True once it allocates by chunk.
-    pub by_chunk: bool,
     /// Space of its volumes and snapshots. May lag by a few seconds.
     pub space: Arc<[SpaceCounts]>,
     /// State of the scrub of its metadata.
@@ -470,7 +468,6 @@ impl Pools {
             let cache = self.entry(&name).and_then(|entry| entry.cache.stats());
             let disks = pool.disks().into_iter().map(|disk| disk.name).collect();
             PoolCounts {
-                by_chunk: pool.allocates_by_chunk(),
                 space: self.usage().space_in(&name),
                 checksum_memory: self.shares.borrow().checksum_memory(&name),
                 name,

@@ -57,10 +57,7 @@ pub(crate) fn may_convert_import(wanted: &DesiredVolume, desired: &DesiredNode) 
     let needs_it = |it: &DesiredVolume| {
         it.id != wanted.id && [wanted.content, Content::Imported { base: Some(id) }].contains(&it.content)
     };
-    // Older releases hold no reservations, and cannot open a pool that allocates by chunk.
-    desired.allocate_by_chunk
-        && desired.volumes.iter().any(is_import)
-        && !desired.volumes.iter().any(needs_it)
+    desired.volumes.iter().any(is_import) && !desired.volumes.iter().any(needs_it)
 }
 
 /// Reads the owner and the volume of an import from its provenance (`Facts` of the control plane's model).
@@ -352,7 +349,6 @@ pub(crate) fn volume_problem(error: &VolumeError) -> Problem {
     let reason = match error {
         VolumeError::ReadOnly(ReadOnlyReason::MetadataWriteFailed(_))
         | VolumeError::Disk(_)
-        | VolumeError::RequestHangs
         | VolumeError::SnapshotDamaged(_) => Reason::IoError,
         VolumeError::ReadOnly(_) | VolumeError::Isolated(DamageReason::Unreadable) => Reason::PoolReadOnly,
         VolumeError::Full { .. } | VolumeError::DamagedNeighbour { .. } | VolumeError::MetadataFull => {

@@ -57,7 +57,6 @@ pub(crate) struct Cluster {
     /// Socket and RDMA device of each daemon.
     pub(crate) listening: BTreeMap<usize, Socket>,
     pub(crate) rdma: BTreeMap<usize, (Arc<FakeProvider>, RdmaMeter)>,
-    pub(crate) allocates_by_chunk: bool,
     config: AgentConfig,
     buffer_bytes: usize,
     revision: u64,
@@ -133,7 +132,6 @@ impl Cluster {
             unreached: BTreeSet::new(),
             listening: BTreeMap::new(),
             rdma: BTreeMap::new(),
-            allocates_by_chunk: false,
             config,
             buffer_bytes,
             revision: 0,
@@ -265,7 +263,6 @@ impl Cluster {
             tombstones: self.tombstones.get(&node).cloned().into_iter().collect(),
             trash: self.trash.clone(),
             reservations: Some(self.reservations.clone()),
-            allocate_by_chunk: self.allocates_by_chunk,
             log_checksums: true,
             ..desired(self.revision)
         }

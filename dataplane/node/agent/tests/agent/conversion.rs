@@ -14,7 +14,6 @@ use crate::support::{Bytes, CLUSTER, MIB, create, named_all, ram, run, snapshot,
 /// Makes a pool with only the snapshot 2, which has 4 MiB and sevens in the first.
 async fn pool_with_import(handle: &Handle, disk: Arc<dyn BlockDevice>) -> Pool {
     let pool = create(handle, &[disk]).await.unwrap();
-    pool.allocate_by_chunk().await.unwrap();
     pool.create_volume(thin(1, 4 * MIB)).await.unwrap();
     open(handle, &pool, 1).unwrap().write(0, &vec![7; 1 << 20]).await.unwrap();
     pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();

@@ -334,7 +334,7 @@ fn a_thick_volume_takes_the_place_of_its_import_if_the_pool_cannot_hold_both() {
         let thick = |mib| {
             checked(DesiredVolume { content: Content::RestoredFrom(volume_id(1)), ..wanted(2, mib * MIB) })
         };
-        let state = |revision, volumes| DesiredNode { volumes, allocate_by_chunk: true, ..desired(revision) };
+        let state = |revision, volumes| DesiredNode { volumes, ..desired(revision) };
         // The import stays if the volume does not fit even once, or if it serves somebody else.
         for kept in [
             state(2, vec![sealed.clone(), thick(70)]),

@@ -290,7 +290,7 @@ pub(crate) fn desired(index: u64) -> DesiredNode {
         reservations: None,
         unsafe_no_iommu: false,
         sockets: Vec::new(),
-        allocate_by_chunk: false,
+        allocate_by_chunk: true,
         log_checksums: true,
         foreign_pools: Default::default(),
         former_access: Default::default(),

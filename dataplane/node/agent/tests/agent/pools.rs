@@ -206,11 +206,11 @@ fn a_pool_is_made_with_the_extents_that_are_asked_for() {
         let report = settled(&handle, &agent).await;
         assert_eq!((report.pools[0].health, pool_reason(&report)), (PoolHealth::Online, None));
         assert_eq!((report.pools[0].allocation_unit, report.pools[0].used), (64 << 10, 0));
-        // A write takes that much.
+        // A write takes a sixteenth of that.
         let bytes = Bytes::open(&handle, &*node.device(volume_id(1)));
         bytes.write(MIB, &[9; 4096]).await.unwrap();
         drop(bytes);
-        eventually(&handle, &agent, |report| report.pools[0].used == 64 << 10).await;
+        eventually(&handle, &agent, |report| report.pools[0].used == 4096).await;
         // It keeps that, and says so, when it is taken out and named anew otherwise.
         agent.apply(DesiredNode { pools: Vec::new(), ..desired(3) }).await.unwrap();
         settled(&handle, &agent).await;

@@ -467,8 +467,8 @@ fn a_new_replica_of_a_clone_shares_its_origin_and_gets_only_the_changes() {
     let pool = cluster.agent(1).pool("pool").unwrap();
     assert_eq!(
         pool.capacity() - pool.free(),
-        size + 2 * MIB,
-        "the origin, and two extents that were changed"
+        (8 + 2) * MIB / 16,
+        "the chunks of the origin, and two that were changed"
     );
     cluster.move_to(1);
     assert_eq!([0, 2048, 4096].map(|block| cluster.read(block)), [2, 3, 1]);

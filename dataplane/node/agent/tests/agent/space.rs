@@ -24,7 +24,7 @@ fn base(number: u8, of: u8) -> DesiredVolume {
 }
 
 async fn apply(handle: &Handle, agent: &Agent, index: u64, volumes: &[DesiredVolume]) -> NodeReport {
-    let state = DesiredNode { volumes: volumes.to_vec(), allocate_by_chunk: true, ..desired(index) };
+    let state = DesiredNode { volumes: volumes.to_vec(), ..desired(index) };
     agent.apply(state).await.unwrap();
     settled(handle, agent).await
 }
@@ -53,25 +53,15 @@ fn is_marked(agent: &Agent, number: u8) -> bool {
 }
 
 #[test]
-fn pools_allocate_by_chunk_once_that_is_desired_and_never_before() {
+fn a_small_write_takes_a_chunk_whatever_an_old_stored_state_says() {
     run(1, |handle| async move {
         let node = Node::with_disk("/disk", 32 * MIB);
         let agent = node.start(&handle).await;
-        agent.apply(DesiredNode { volumes: vec![thin(1, 8 * MIB)], ..desired(1) }).await.unwrap();
+        let state = DesiredNode { volumes: vec![thin(1, 8 * MIB)], allocate_by_chunk: false, ..desired(1) };
+        agent.apply(state).await.unwrap();
         settled(&handle, &agent).await;
-        let (pool, bytes) = (agent.pool("pool").unwrap(), Bytes::open(&handle, &*node.device(volume_id(1))));
-        bytes.write(0, &[1; 4096]).await.unwrap();
-        assert_eq!((pool.allocates_by_chunk(), pool.usage().used), (false, MIB));
-
-        let report = apply(&handle, &agent, 2, &[thin(1, 8 * MIB)]).await;
-        assert!(pool.allocates_by_chunk() && report.pools[0].problem.is_none());
-        let before = pool.usage().used;
-        bytes.write(4 * MIB + CHUNK, &[2; 4096]).await.unwrap();
-        assert_eq!(pool.usage().used, before + CHUNK);
-
-        let new = Node::with_disk("/disk", 32 * MIB).start(&handle).await;
-        apply(&handle, &new, 1, &[]).await;
-        assert!(new.pool("pool").unwrap().allocates_by_chunk());
+        Bytes::open(&handle, &*node.device(volume_id(1))).write(0, &[1; 4096]).await.unwrap();
+        assert_eq!(agent.pool("pool").unwrap().usage().used, CHUNK);
     });
 }
 

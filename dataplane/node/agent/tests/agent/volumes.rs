@@ -65,7 +65,7 @@ fn a_thin_volume_takes_what_is_written_and_says_how_much() {
         let before = node.reports.borrow().len();
         assert_eq!(seen(&agent.report()), (4 * MIB, 0), "every write would be news");
         let report = eventually(&handle, &agent, |report| report.pools[0].used > 4 * MIB).await;
-        assert_eq!(seen(&report), (5 * MIB, MIB / 16));
+        assert_eq!(seen(&report), (4 * MIB + MIB / 16, MIB / 16));
         assert_eq!(node.reports.borrow().len(), before + 1);
         bytes.unmap(500 * MIB, MIB).await.unwrap();
         bytes.flush().await.unwrap();

@@ -27,7 +27,6 @@ const SEARCHES: &[&str] = &[
     "a_superblock_slot_is_made_good",
     "a_group_of_the_journal_is_made_good",
     "many_changed_bits",
-    "so_does_a_pool_that_allocates_by_chunk",
     "ageing::",
 ];
 /// Tests that `all` leaves out because they bound processor time, which says nothing under emulation.

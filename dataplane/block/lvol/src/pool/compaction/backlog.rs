@@ -1,5 +1,5 @@
-//! Backlog of compaction: the leaves that may have dead chunks, and the order of the work on them. It is only
-//! in memory, and an import notes it anew.
+//! Backlog of compaction: the leaves that may need a move, and the order of the work on them. It is only in
+//! memory, and an import notes it anew.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -64,8 +64,6 @@ pub(crate) struct Backlog {
     running: Option<Pass>,
     /// Number of the passes that have ended.
     passes: u64,
-    /// Chunks of each leaf that compaction could free only after purges.
-    blocked: BTreeMap<Site, u64>,
     /// Extents of families whose copy has met a medium error: the time of the last, and their number.
     errors: BTreeMap<(VolumeId, u64), (Instant, u32)>,
     is_stopped: bool,
@@ -120,10 +118,6 @@ impl Backlog {
     /// Number of the pass after which all noted leaves have had their turn.
     pub(super) fn covering_pass(&self) -> u64 {
         self.passes + u64::from(self.running.is_some()) + u64::from(!self.noted.is_empty())
-    }
-
-    pub(crate) fn blocked_by_trash(&self) -> u64 {
-        self.blocked.values().sum()
     }
 
     /// Gives the postponed leaves to the next pass, at most once in `delay`.
@@ -181,15 +175,11 @@ impl Backlog {
         step
     }
 
-    /// Notes a survey: the units to copy, and the chunks that become free with and without the trash.
-    pub(super) fn rank(&mut self, site: Site, copied: u64, freed: u64, freed_after_purges: u64) {
+    /// Notes a survey: the units to copy, and the chunks that become free.
+    pub(super) fn rank(&mut self, site: Site, copied: u64, freed: u64) {
         if let Some(pass) = self.running.as_mut().filter(|_| copied > 0) {
             pass.ranked.insert(((16 * copied).checked_div(freed).unwrap_or(u64::MAX), site));
         }
-        match freed_after_purges.saturating_sub(freed) {
-            0 => self.blocked.remove(&site),
-            chunks => self.blocked.insert(site, chunks),
-        };
     }
 
     /// Leaves a leaf that is busy to the next pass.
@@ -214,12 +204,12 @@ impl Backlog {
         }
     }
 
-    /// Leaves the rest of the pass to the next one. No purge helps while compaction cannot run.
+    /// Leaves the rest of the pass to the next one.
     pub(super) fn suspend_pass(&mut self) {
         let Some(Pass { unsurveyed, ranked, .. }) = &mut self.running else { return };
         self.noted.append(unsurveyed);
         let ranked = std::mem::take(ranked).into_iter().map(|(_, site)| Site::leaf(site.family, site.first));
-        self.noted.extend(ranked.chain(std::mem::take(&mut self.blocked).into_keys()));
+        self.noted.extend(ranked);
     }
 
     pub(super) fn stop(&mut self) {
@@ -240,7 +230,7 @@ mod tests {
         assert!(backlog.begin_pass());
         while let Some(step) = backlog.next(is_urgent) {
             match step {
-                Step::Survey(site) => backlog.rank(site, 600 - site.first, u64::from(site.first != 256), 0),
+                Step::Survey(site) => backlog.rank(site, 600 - site.first, u64::from(site.first != 256)),
                 Step::Compact(site) => compacted.push(site.first),
             }
             backlog.note(FAMILY, 0);

@@ -148,7 +148,7 @@ impl Batch<'_> {
             if matches!(destination, Destination::Loose | Destination::Home(_)) {
                 state.compaction.note_move_to_loose();
             }
-            if *freed > 0 && state.space.is_by_chunk() {
+            if *freed > 0 {
                 // Merged chunks may be gathered or evacuated next.
                 state.compaction.note(self.site.family, *extent);
             }

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use basalt_clock::planted;
 
-use super::chunk_plan::Versions;
-use super::plan::{Holders, Occupancy, Plan};
+use super::plan::{Holders, Plan};
+use super::planner::Versions;
 use crate::extent_map::leaf_index;
 use crate::id::VolumeId;
 use crate::layout::{Leaf, UNIT_BYTES};
@@ -51,10 +51,6 @@ impl Family {
         Self(relatives.collect())
     }
 
-    pub(super) fn without_trash(&self) -> Self {
-        Self(self.0.iter().filter(|relative| relative.holders != Holders::Trash).copied().collect())
-    }
-
     pub(super) fn ids(&self) -> impl ExactSizeIterator<Item = VolumeId> {
         self.0.iter().map(|relative| relative.id)
     }
@@ -70,17 +66,9 @@ impl Family {
         let has_checksums = leaves.iter().any(|(.., has_checksums)| *has_checksums);
         let all_units = u16::MAX >> (u64::from(u16::BITS) - state.chunk_bytes / UNIT_BYTES);
         let plans = extents.filter_map(|extent| {
-            if state.space.is_by_chunk() {
-                let versions =
-                    leaves.iter().map(|(leaf, holders, _)| (leaf.get(leaf_index(extent)), *holders));
-                let leaves = &versions.collect::<Vec<_>>();
-                return Versions { leaves, has_checksums, all_units }.plan(extent, &state.space);
-            }
-            let mut occupancy = Occupancy::default();
-            for (leaf, holders, has_checksums) in &leaves {
-                occupancy.add(&leaf.get(leaf_index(extent)), *holders, *has_checksums);
-            }
-            occupancy.plan(extent)
+            let versions = leaves.iter().map(|(leaf, holders, _)| (leaf.get(leaf_index(extent)), *holders));
+            let leaves = &versions.collect::<Vec<_>>();
+            Versions { leaves, has_checksums, all_units }.plan(extent, &state.space)
         });
         plans.collect()
     }

@@ -75,7 +75,7 @@ impl State {
         let (first, leaf) = data.map.leaf_from(extent)?;
         let mut wrong = Vec::new();
         let mut check_extent = |extent: u64, chunks: &Chunks| {
-            space.refcounts().allocation().each_only_in(chunks, &Chunks::UNMAPPED, |set| {
+            for set in chunks.named() {
                 let exists =
                     records.get(set.extent.disk()).is_some_and(|disk| set.extent.extent() < disk.extents);
                 let what = match exists {
@@ -87,10 +87,10 @@ impl State {
                     true if !space.note_owner(set, owner_hash(data.record.family, extent)) => {
                         "points to an extent of another volume"
                     }
-                    true => return,
+                    true => continue,
                 };
                 wrong.push((extent, what));
-            });
+            }
         };
         leaf.mapped().for_each(|(index, chunks)| check_extent(first + index as u64, &chunks));
         Some((first, wrong))

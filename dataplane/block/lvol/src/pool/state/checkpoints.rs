@@ -46,11 +46,6 @@ impl Checkpoints {
         self.superblock.geometry = geometry;
     }
 
-    /// Sets the incompat bit of allocation by chunk for later checkpoints.
-    pub(crate) fn allocate_by_chunk(&mut self) {
-        self.superblock.allocates_by_chunk = true;
-    }
-
     /// Sets the ro-compat bit of the checksum log for later checkpoints.
     pub(crate) fn log_checksums(&mut self) {
         self.superblock.logs_checksums = true;
@@ -80,8 +75,8 @@ impl Checkpoints {
     /// free then.
     pub(crate) fn note_durable(&mut self, superblock: Superblock, change: u64, state: DurableState) {
         // These may have changed since the capture.
-        let Superblock { geometry, allocates_by_chunk, logs_checksums, .. } = self.superblock;
-        self.superblock = Superblock { geometry, allocates_by_chunk, logs_checksums, ..superblock };
+        let Superblock { geometry, logs_checksums, .. } = self.superblock;
+        self.superblock = Superblock { geometry, logs_checksums, ..superblock };
         self.durable = self.durable.max(change);
         self.on_disk = Rc::new(state);
     }

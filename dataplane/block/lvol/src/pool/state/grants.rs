@@ -26,8 +26,6 @@ pub(crate) struct Grants {
     locked: BTreeSet<(VolumeId, u64)>,
     /// Family and extent of each lock of compaction. It also holds for volumes that join the family later.
     moving: BTreeSet<(VolumeId, u64)>,
-    /// All extents count as locked.
-    is_paused: bool,
 }
 
 impl Grants {
@@ -61,12 +59,8 @@ impl Grants {
         self.moving.extract_if(.., |(_, extent)| !kept.contains(extent)).map(|(_, extent)| extent).collect()
     }
 
-    pub(crate) fn pause(&mut self, is_paused: bool) {
-        self.is_paused = is_paused;
-    }
-
     pub(crate) fn is_locked(&self, family: VolumeId, volume: VolumeId, extent: u64) -> bool {
-        self.is_paused || self.locked.contains(&(volume, extent)) || self.moving.contains(&(family, extent))
+        self.locked.contains(&(volume, extent)) || self.moving.contains(&(family, extent))
     }
 
     /// Returns whether a volume has an open grant.

@@ -1,8 +1,7 @@
 //! Space of a pool: the life of each chunk. All amounts are chunks.
 //!
 //! A chunk is free, then allocated, then referenced by leaves of extent maps. After its last reference it is
-//! deferred, until that change is durable and a grace period is over. Only then is it free again. In a pool
-//! that allocates by extent, the chunks of an extent pass these states together.
+//! deferred, until that change is durable and a grace period is over. Only then is it free again.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +16,7 @@ use crate::layout::{
     AllocationBitmap, CHUNKS, ChunkAddress, ChunkSet, Chunks, DiskLayout, ExtentAddress, ones,
 };
 use crate::loose_chunks::LooseChunks;
-use crate::refcounts::{Allocation, Refcounts};
+use crate::refcounts::Refcounts;
 
 /// Chunks of an extent, as an amount.
 pub(crate) const EXTENT: u64 = CHUNKS as u64;
@@ -31,8 +30,6 @@ pub(crate) struct Space {
     /// Extent that small writes are filling, for each home disk. A striped pool has one.
     packed: BTreeMap<u64, ExtentAddress>,
     refcounts: Refcounts,
-    /// Counts by chunk of a pool that allocates by extent, so that its switch needs no walk over the maps.
-    successor: Option<Refcounts>,
     deferred: DeferredFrees,
     /// Space that a damaged volume may use. It stays allocated until no volume is damaged.
     withheld: Vec<ExtentRun>,
@@ -45,9 +42,8 @@ pub(crate) struct Space {
 }
 
 impl Space {
-    pub(crate) fn new(allocator: ExtentAllocator, allocation: Allocation) -> Self {
-        let successor = (allocation == Allocation::ByExtent).then(|| Refcounts::new(Allocation::ByChunk));
-        Self { allocator, refcounts: Refcounts::new(allocation), successor, ..Self::default() }
+    pub(crate) fn new(allocator: ExtentAllocator) -> Self {
+        Self { allocator, ..Self::default() }
     }
 
     pub(crate) fn allocator(&self) -> &ExtentAllocator {
@@ -60,10 +56,6 @@ impl Space {
 
     pub(crate) fn refcounts(&self) -> &Refcounts {
         &self.refcounts
-    }
-
-    pub(crate) fn is_by_chunk(&self) -> bool {
-        self.refcounts.allocation() == Allocation::ByChunk
     }
 
     /// Number of chunks on the disks that are present.
@@ -149,16 +141,6 @@ impl Space {
         }
         self.loose.add(ChunkSet { chunks: !set.chunks, ..set });
         true
-    }
-
-    /// Begins to allocate by chunk: the dead chunks of extents in use are free from now on. The caller has
-    /// made sure that no grant, request or state on disk needs one.
-    pub(crate) fn switch_to_chunks(&mut self) {
-        if let Some(successor) = self.successor.take() {
-            self.refcounts = successor;
-            self.watch_owners(self.owners.is_some());
-            self.find_loose();
-        }
     }
 
     fn find_loose(&mut self) {
@@ -322,15 +304,10 @@ impl Space {
 impl ReferenceCounter for Space {
     fn replace(&mut self, before: &Chunks, after: &Chunks, is_trashed: bool) {
         self.refcounts.replace(before, after, is_trashed);
-        if let Some(successor) = &mut self.successor {
-            successor.replace(before, after, is_trashed);
-            successor.forget_losses();
-        }
     }
 
     fn set_trashed(&mut self, chunks: &Chunks, is_trashed: bool) {
         self.refcounts.set_trashed(chunks, is_trashed);
-        self.successor.iter_mut().for_each(|successor| successor.set_trashed(chunks, is_trashed));
     }
 }
 
@@ -341,11 +318,10 @@ mod tests {
     use super::*;
 
     const NONE: &Chunks = &Chunks::UNMAPPED;
-    const BOTH: [Allocation; 2] = [Allocation::ByExtent, Allocation::ByChunk];
 
     /// Returns a space of four extents, and one chunk of it that has references.
-    fn with_references(allocation: Allocation, count: usize) -> (Space, Chunks) {
-        let (mut space, mut chunks) = (Space::new(ExtentAllocator::default(), allocation), Chunks::UNMAPPED);
+    fn with_references(count: usize) -> (Space, Chunks) {
+        let (mut space, mut chunks) = (Space::default(), Chunks::UNMAPPED);
         space.add_disk();
         space.grow_disk(0, 4);
         chunks.set(0, ExtentAddress::new(0, 0));
@@ -356,9 +332,8 @@ mod tests {
 
     #[test]
     fn space_is_reused_after_its_commit_and_after_earlier_requests() {
-        for (allocation, commits_first) in BOTH.into_iter().flat_map(|by| [(by, true), (by, false)]) {
-            let ((mut space, chunks), periods) =
-                (with_references(allocation, 1), Arc::new(GracePeriods::default()));
+        for commits_first in [true, false] {
+            let ((mut space, chunks), periods) = (with_references(1), Arc::new(GracePeriods::default()));
             let (mut channel, before) = (periods.register(), space.available());
             let request = channel.begin();
             space.replace(&chunks, NONE, false);
@@ -376,7 +351,7 @@ mod tests {
     #[test]
     fn a_chunk_stays_shared_only_while_a_power_failure_could_bring_a_reference_back() {
         for (change, sole) in [(5, 1), (6, 0)] {
-            let (mut space, chunks) = with_references(Allocation::ByExtent, 2);
+            let (mut space, chunks) = with_references(2);
             space.note_durable(5);
             space.replace(&chunks, NONE, false);
             space.defer_frees(change, &GracePeriods::default());
@@ -386,26 +361,21 @@ mod tests {
 
     #[test]
     fn withheld_space_comes_back_without_that_in_use() {
-        for (allocation, free) in BOTH.into_iter().zip([48, 63]) {
-            let (mut space, chunks) = with_references(allocation, 1);
-            space.withhold(None, chunks.extents().collect());
-            assert_eq!((space.withheld(), space.available()), (free, 0));
-            space.release_withheld();
-            assert_eq!((space.withheld(), space.available()), (0, free));
-            space.withhold(None, Vec::new());
-            space.replace(&chunks, NONE, false);
-            space.defer_frees(0, &GracePeriods::default());
-            let emptied = space.take_reusable(&GracePeriods::default()).len();
-            assert_eq!(
-                (emptied, space.loose().count()),
-                (usize::from(allocation == Allocation::ByExtent), 0)
-            );
-        }
+        let (mut space, chunks) = with_references(1);
+        space.withhold(None, chunks.extents().collect());
+        assert_eq!((space.withheld(), space.available()), (63, 0));
+        space.release_withheld();
+        assert_eq!((space.withheld(), space.available()), (0, 63));
+        space.withhold(None, Vec::new());
+        space.replace(&chunks, NONE, false);
+        space.defer_frees(0, &GracePeriods::default());
+        let emptied = space.take_reusable(&GracePeriods::default()).len();
+        assert_eq!((emptied, space.loose().count()), (0, 0));
     }
 
     #[test]
     fn a_chunk_has_one_owner_until_it_is_freed() {
-        let (mut space, _) = with_references(Allocation::ByChunk, 1);
+        let (mut space, _) = with_references(1);
         let [one, other] = [0; 2].map(|_| space.allocate_packed(1, 0).unwrap());
         space.watch_owners(true);
         assert!(space.note_owner(one, 1) && space.note_owner(one, 1) && space.note_owner(other, 3));
@@ -415,9 +385,8 @@ mod tests {
     }
 
     #[test]
-    fn after_the_switch_small_writes_get_every_chunk_once() {
-        let (mut space, chunks) = with_references(Allocation::ByExtent, 1);
-        space.switch_to_chunks();
+    fn small_writes_get_every_chunk_once() {
+        let (mut space, chunks) = with_references(1);
         let mut sets: Vec<_> = std::iter::from_fn(|| space.allocate_packed(1, 0)).collect();
         sets.extend(chunks.sources());
         sets.sort_unstable();

@@ -44,8 +44,6 @@ struct History {
     extents: usize,
     /// Snapshots that are kept.
     retention: usize,
-    /// Life in which the pool switches to allocation by chunk.
-    switch: u64,
 }
 
 impl History {
@@ -195,10 +193,7 @@ impl Life {
         rest(&self.handle, &self.pool).await;
         assert_eq!(self.increments(), increments, "compaction changes no backup");
         let (usage, model) = (self.pool.usage(), &self.user.model);
-        let most = match self.pool.allocates_by_chunk() {
-            true => model.live_chunks() * usage.extent / 16 + usage.metadata_borrowed,
-            false => model.extents_max() * usage.extent,
-        };
+        let most = model.live_chunks() * usage.extent / 16 + usage.metadata_borrowed;
         assert!(usage.used <= most, "the live chunks explain {most} bytes of {usage:?}");
         assert_eq!(self.pool.scrub(u64::MAX).await.unwrap(), []);
         self.check_content(0).await;
@@ -230,9 +225,6 @@ async fn live(handle: Handle, number: u64, user: User, image: Vec<u8>) -> (User,
     let pool =
         Pool::import(&handle, CLUSTER, named_all(&[disk.clone() as Arc<dyn BlockDevice>])).await.unwrap();
     let mut life = Life { handle, pool, user };
-    if number == history.switch {
-        life.pool.allocate_by_chunk().await.unwrap();
-    }
     if number == 1 {
         life.pool.grow_disk(0).await.unwrap();
         let new = thin(0, history.offset(history.pages()));
@@ -260,13 +252,7 @@ async fn live(handle: Handle, number: u64, user: User, image: Vec<u8>) -> (User,
     (life.user, image)
 }
 
-/// Ages a volume in a pool that allocates by extent, and in one that allocates by chunk sooner or later.
 fn age(seed: u64, history: History) {
-    age_once(seed, History { switch: LIVES + 1, ..history });
-    age_once(seed, history);
-}
-
-fn age_once(seed: u64, history: History) {
     let mut image = run(seed, move |handle| async move {
         let disk = in_life(vec![0; DISK_BYTES / 10], 1);
         create_of(&handle, vec![new_disk("disk", disk.clone())], history.extent_bytes as u64).await.unwrap();
@@ -287,7 +273,6 @@ const USUAL: History = History {
     extent_bytes: MIB as usize,
     extents: 2,
     retention: 3,
-    switch: 1,
 };
 
 #[test]
@@ -297,7 +282,7 @@ fn a_thin_volume_ages_under_uniform_writes() {
 
 #[test]
 fn a_thick_volume_ages_under_skewed_writes_with_the_one_snapshot_of_backups() {
-    age(2, History { kind: Kind::Thick, pattern: Pattern::Zipf, retention: 1, switch: 3, ..USUAL });
+    age(2, History { kind: Kind::Thick, pattern: Pattern::Zipf, retention: 1, ..USUAL });
 }
 
 #[test]

@@ -3,8 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-const CHUNKS: usize = 16;
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Thin,
@@ -64,24 +62,11 @@ impl Model {
         stamp
     }
 
-    /// Chunks that a pool which allocates by chunk uses at rest: one for each version outside the trash.
+    /// Chunks that the pool uses at rest: one for each version outside the trash.
     pub(super) fn live_chunks(&self) -> u64 {
         let active = self.volumes.values().filter(|volume| volume.kind != Kind::Trashed);
         let versions =
             active.flat_map(|volume| volume.chunks.iter().enumerate().filter(|(_, version)| **version != 0));
         versions.collect::<BTreeSet<_>>().len() as u64
-    }
-
-    /// Most extents that the pool may use at rest. An extent of the volumes takes as many as one of its
-    /// chunks has live versions. Beside other volumes, each writable one may have one more for itself.
-    pub(super) fn extents_max(&self) -> u64 {
-        let own = if self.volumes.len() > 1 { self.numbers(&[Kind::Thin, Kind::Thick]).len() } else { 0 };
-        let versions = |chunk: usize| {
-            let all = self.volumes.values().map(|volume| volume.chunks[chunk]);
-            all.filter(|version| *version != 0).collect::<BTreeSet<_>>().len()
-        };
-        let versions: Vec<_> = (0..self.volumes[&0].chunks.len()).map(versions).collect();
-        let extents = versions.chunks(CHUNKS).map(|of| (of.iter().max().unwrap() + own).min(of.iter().sum()));
-        extents.sum::<usize>() as u64
     }
 }

@@ -241,10 +241,17 @@ fn copy_on_write_fails_only_for_unreadable_pages_that_it_needs() {
             range: Lba(first)..Lba(first + 16),
             ..Fault::always(OperationKind::Read, IoError::Medium)
         });
-        assert_eq!(rig.bytes(1).write(0, &page(9)).await, Err(IoError::Medium));
+        rig.write(1, 0, 9).await;
         assert_eq!(rig.bytes(1).write(3 * PAGE, &[9; 512]).await, Err(IoError::Medium));
         rig.write(1, 3, 9).await;
-        assert_eq!(rig.bytes(1).read(0, 5 * 4096).await, Ok([1, 2, 3, 9, 0].map(page).concat()));
+        assert_eq!(rig.bytes(1).read(0, 5 * 4096).await, Ok([9, 2, 3, 9, 0].map(page).concat()));
+        // A shared chunk that has a base is moved with a copy of its own pages.
+        rig.pool.snapshot(volume_id(1), snapshot(3)).await.unwrap();
+        let own = rig.pool.locate_data(volume_id(1), 3 * PAGE).unwrap().1 / 512;
+        let fault = Fault::always(OperationKind::Read, IoError::Medium);
+        faults.inject(Fault { range: Lba(own)..Lba(own + 8), ..fault });
+        assert_eq!(rig.bytes(1).write(0, &page(8)).await, Err(IoError::Medium));
+        rig.write(1, 3, 8).await;
     });
 }
 

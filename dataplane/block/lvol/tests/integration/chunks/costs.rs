@@ -21,8 +21,7 @@ const DEPTH: u64 = 32;
 async fn written(handle: &Handle, is_thin: bool) -> (Rig, Arc<Traffic>) {
     let (traffic, latency) = (Arc::<Traffic>::default(), Duration::from_micros(100));
     let disk = LateDevice::new(in_life(vec![0; 160 << 20], 1), latency, latency);
-    let mut rig = Rig::by_extent(handle, Arc::new(Counted(disk, Arc::clone(&traffic))), MIB / PAGE).await;
-    rig.pool.allocate_by_chunk().await.unwrap();
+    let mut rig = Rig::with_extents(handle, Arc::new(Counted(disk, Arc::clone(&traffic))), MIB / PAGE).await;
     rig.create_full(1, SIZE / PAGE, is_thin).await;
     (rig, traffic)
 }

@@ -7,13 +7,13 @@ use std::time::Duration;
 use basalt_bdev::{BlockDevice, BlockSize, IoError};
 use basalt_clock::SeededRandom;
 use basalt_device_mem::{Crashes, RecordingDevice};
-use basalt_lvol::{VolumeError, VolumeStatus};
+use basalt_lvol::VolumeStatus;
 use basalt_reactor::Handle;
 
 use super::{CHUNK, EXTENT, PAGE, Rig};
 use crate::compaction::{device, finish};
 use crate::support::late::LateDevice;
-use crate::support::{Bytes, MIB, create, flip, in_life, page_of_volume, ram, run, volume, volume_id};
+use crate::support::{Bytes, MIB, flip, in_life, page_of_volume, ram, run, volume, volume_id};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const DISK_BYTES: usize = 8 << 20;
@@ -224,28 +224,36 @@ fn rot_in_an_inherited_unit_is_not_blessed_by_a_write_or_a_merge() {
 }
 
 #[test]
-fn the_switch_frees_no_chunk_that_a_power_failure_brings_back() {
-    run(5, |handle| async move {
+fn the_power_fails_during_a_fold_into_a_chunk_that_was_trimmed_without_a_flush() {
+    run(3, |handle| async move {
         let disk = Arc::new(RecordingDevice::new(slow(in_life(vec![0; DISK_BYTES], 1))));
-        let mut rig = Rig::by_extent(&handle, disk.clone(), EXTENT).await;
+        let mut rig = Rig::new(&handle, disk.clone()).await;
         rig.create_full(1, EXTENT, true).await;
-        rig.create(2, EXTENT, true).await;
-        rig.pool.create_volume(volume(8, rig.pool.free() - 2 * EXTENT * PAGE)).await.unwrap();
-        rig.pool.prepare_for_shutdown().await.unwrap();
-        rig = rig.import(disk.clone()).await;
-        let (first, pool) = (disk.recording().len(), rig.pool.clone());
-        // The trim comes during the checkpoint of the switch, and is not flushed.
-        let (switched, ()) = futures::join!(pool.allocate_by_chunk(), async {
-            handle.sleep(MILLISECOND / 2).await;
-            rig.try_write(1, CHUNK..EXTENT, 0).await.unwrap();
-        });
-        switched.unwrap();
-        rig.write(2, 5, 2).await;
-        assert_eq!(rig.pool.usage().loose, 14 * CHUNK * PAGE, "the write took a trimmed chunk");
+        rig.create_full(9, EXTENT, true).await;
+        // After a snapshot, the next write of the neighbour needs a grant.
+        rig.snapshot(9, 8).await;
+        rig.delete(8).await;
+        rig.snapshot(1, 2).await;
+        rig.clone_snapshot(2, 3).await;
+        rig.write(3, CHUNK + 1, 30).await;
+        rig.snapshot(3, 4).await;
+        rig.delete(2).await;
+        let first = disk.recording().len();
+        rig.try_write(1, CHUNK..2 * CHUNK, 0).await.unwrap();
+        let place = |rig: &Rig| rig.pool.locate_data(volume_id(3), (CHUNK + 1) * PAGE);
+        let source = place(&rig);
+        rig.pool.reclaim_idle();
+        while place(&rig) == source {
+            handle.sleep(MILLISECOND / 20).await;
+        }
+        // The end of a grant and a reclaim overtake the checkpoint of the switch.
+        rig.write(9, 0, 1).await;
+        finish(&handle, &rig.pool).await;
+        assert_eq!((rig.chunks(), rig.pool.usage().loose), (32, 0));
         fail_power(&rig, &disk, first, async |found| {
-            let trimmed = found.bytes(1).read(2 * CHUNK * PAGE, 512).await.unwrap()[0];
-            found.contents.get_mut(&1).unwrap()[4..].fill(trimmed);
-            found.contents.remove(&2);
+            let trimmed = found.bytes(1).read(CHUNK * PAGE, 512).await.unwrap()[0];
+            found.contents.get_mut(&1).unwrap()[4..8].fill(u8::from(trimmed != 0));
+            assert_eq!(found.pool.difference(volume_id(3), volume_id(4)).unwrap().ranges, [], "still shared");
         })
         .await;
     });
@@ -277,24 +285,19 @@ fn a_damaged_volume_keeps_its_chunks_among_those_of_others() {
     });
 }
 
-#[test]
-fn a_hanging_request_holds_the_switch_up_for_a_while_only() {
-    run(7, |handle| async move {
-        let disk = Arc::new(LateDevice::new(ram(8 * MIB), Duration::from_secs(5), MILLISECOND));
-        let pool = create(&handle, &[disk]).await.unwrap();
-        let bytes = Bytes::open(&handle, &*pool.create_volume(volume(1, MIB)).await.unwrap());
-        let (_, switched) = futures::join!(bytes.read(0, 512), pool.allocate_by_chunk());
-        assert!(matches!(switched, Err(VolumeError::RequestHangs)) && !pool.allocates_by_chunk());
-        pool.allocate_by_chunk().await.unwrap();
-        assert!(pool.allocates_by_chunk());
-    });
-}
-
 #[cfg(basalt_planted)]
 #[test]
 fn every_planted_bug_is_found() {
     crate::support::assert_found(&[
         ("lvol-chunks-reused-beside-damage", a_damaged_volume_keeps_its_chunks_among_those_of_others),
+        (
+            "lvol-compaction-before-commit",
+            the_power_fails_during_a_fold_into_a_chunk_that_was_trimmed_without_a_flush,
+        ),
+        (
+            "lvol-compaction-frees-early",
+            the_power_fails_during_a_fold_into_a_chunk_that_was_trimmed_without_a_flush,
+        ),
         (
             "lvol-endless-frees-awaited",
             super::room::the_trash_gives_way_to_a_thick_volume_beside_a_busy_neighbour,
@@ -310,6 +313,5 @@ fn every_planted_bug_is_found() {
             "lvol-reservation-ignored",
             super::room::a_thick_volume_is_overwritten_in_a_pool_that_a_neighbour_has_filled,
         ),
-        ("lvol-switch-before-commit", the_switch_frees_no_chunk_that_a_power_failure_brings_back),
     ]);
 }

@@ -25,14 +25,12 @@ const EXTENT: u64 = 16 * CHUNK;
 type Rig = TrackedPool<Vec<u8>>;
 
 impl Rig {
-    /// Makes an empty pool that allocates by chunk.
+    /// Makes an empty pool.
     async fn new(handle: &Handle, disk: Arc<dyn BlockDevice>) -> Self {
-        let rig = Self::by_extent(handle, disk, EXTENT).await;
-        rig.pool.allocate_by_chunk().await.unwrap();
-        rig
+        Self::with_extents(handle, disk, EXTENT).await
     }
 
-    async fn by_extent(handle: &Handle, disk: Arc<dyn BlockDevice>, extent_pages: u64) -> Self {
+    async fn with_extents(handle: &Handle, disk: Arc<dyn BlockDevice>, extent_pages: u64) -> Self {
         let pool = create_of(handle, vec![new_disk("disk", disk)], extent_pages * PAGE).await.unwrap();
         Self { handle: handle.clone(), pool, contents: BTreeMap::new() }
     }

@@ -14,23 +14,17 @@ use super::{CHUNK, EXTENT, PAGE, Rig};
 use crate::support::late::LateDevice;
 use crate::support::{Bytes, MIB, in_life, named_all, new_disk, ram, run, snapshot, thin, volume, volume_id};
 
-/// Runs a test in a pool that allocates by extent, and in one that allocates by chunk.
-fn both_ways(test: impl AsyncFn(Rig, Arc<dyn BlockDevice>) + Copy + 'static) {
-    for is_by_chunk in [false, true] {
-        run(1, move |handle: Handle| async move {
-            let disk = ram(12 * MIB);
-            let rig = Rig::by_extent(&handle, Arc::clone(&disk), EXTENT).await;
-            if is_by_chunk {
-                rig.pool.allocate_by_chunk().await.unwrap();
-            }
-            test(rig, disk).await;
-        });
-    }
+/// Runs a test in an empty pool.
+fn in_pool(test: impl AsyncFn(Rig, Arc<dyn BlockDevice>) + 'static) {
+    run(1, move |handle: Handle| async move {
+        let disk = ram(12 * MIB);
+        test(Rig::new(&handle, Arc::clone(&disk)).await, disk).await;
+    });
 }
 
 #[test]
 pub(super) fn a_thick_volume_is_overwritten_in_a_pool_that_a_neighbour_has_filled() {
-    both_ways(async |mut rig, disk| {
+    in_pool(async |mut rig, disk| {
         rig.create_full(1, 8 * EXTENT, false).await;
         rig.snapshot(1, 2).await;
         rig.write(1, 1, 5).await;
@@ -60,7 +54,7 @@ pub(super) fn a_thick_volume_is_overwritten_in_a_pool_that_a_neighbour_has_fille
 
 #[test]
 fn neither_a_snapshot_nor_a_restore_takes_a_reservation_that_the_pool_lacks() {
-    both_ways(async |mut rig, _| {
+    in_pool(async |mut rig, _| {
         rig.create_full(1, 10 * EXTENT, false).await;
         rig.snapshot(1, 2).await;
         rig.trash(2).await;
@@ -86,7 +80,7 @@ fn neither_a_snapshot_nor_a_restore_takes_a_reservation_that_the_pool_lacks() {
 fn a_pool_that_cannot_cover_its_reservations_serves_and_tells_what_is_missing() {
     run(5, |handle| async move {
         let (lead, member) = (ram(12 * MIB), ram(8 * MIB));
-        let mut rig = Rig::by_extent(&handle, Arc::clone(&lead), EXTENT).await;
+        let mut rig = Rig::new(&handle, Arc::clone(&lead)).await;
         rig.create_full(1, 20 * EXTENT, false).await;
         rig.create(9, EXTENT, true).await;
         rig.pool.add_disk(new_disk("member", member)).await.unwrap();
@@ -136,7 +130,7 @@ pub(super) fn the_trash_gives_way_to_a_thick_volume_beside_a_busy_neighbour() {
 
 #[test]
 fn an_expendable_snapshot_gives_way_to_a_write_and_no_other_does() {
-    both_ways(async |mut rig, disk| {
+    in_pool(async |mut rig, disk| {
         rig.create_full(1, 17 * EXTENT, true).await;
         rig.create_full(5, EXTENT, true).await;
         for (origin, number) in [(1, 2), (5, 6)] {
@@ -159,7 +153,7 @@ fn an_expendable_snapshot_gives_way_to_a_write_and_no_other_does() {
 
 #[test]
 fn an_expendable_snapshot_gives_its_reservation_to_a_new_volume_that_fits_then() {
-    both_ways(async |mut rig, _| {
+    in_pool(async |mut rig, _| {
         rig.create_full(1, 10 * EXTENT, false).await;
         rig.snapshot(1, 2).await;
         rig.pool.set_expendable(volume_id(2), Some(Expendable::Idle)).await.unwrap();
@@ -172,7 +166,7 @@ fn an_expendable_snapshot_gives_its_reservation_to_a_new_volume_that_fits_then()
 
 #[test]
 fn a_snapshot_in_use_gives_way_only_to_a_write_and_after_idle_ones() {
-    both_ways(async |mut rig, _| {
+    in_pool(async |mut rig, _| {
         for (origin, mark) in [(1, Expendable::InUse), (3, Expendable::Idle)] {
             rig.create_full(origin, 6 * EXTENT, true).await;
             rig.snapshot(origin, origin + 1).await;
@@ -191,7 +185,7 @@ fn a_snapshot_in_use_gives_way_only_to_a_write_and_after_idle_ones() {
 
 #[test]
 fn an_expendable_snapshot_stays_if_its_deletion_gains_nothing() {
-    both_ways(async |mut rig, _| {
+    in_pool(async |mut rig, _| {
         // A user's snapshot keeps all that base 2 has. Volume 5 keeps all that base 6 has.
         rig.create_full(1, 2 * EXTENT, false).await;
         rig.create(5, 4 * EXTENT, true).await;
@@ -213,7 +207,7 @@ fn an_expendable_snapshot_stays_if_its_deletion_gains_nothing() {
 
 #[test]
 fn a_snapshot_from_the_trash_does_not_fill_the_pool_of_thin_volumes() {
-    both_ways(async |mut rig, _| {
+    in_pool(async |mut rig, _| {
         rig.create_full(1, EXTENT, true).await;
         rig.snapshot(1, 2).await;
         rig.overwrite(1, 2).await.unwrap();
@@ -249,14 +243,13 @@ fn loose_chunks_serve_any_write_and_become_a_thick_volume() {
 pub(super) fn scattered_maps_of_many_snapshots_borrow_space_and_give_it_back() {
     run(3, |handle| async move {
         let small = in_life(vec![0; 8 << 20], 1);
-        let rig = Rig::by_extent(&handle, small.clone(), 16).await;
+        let rig = Rig::with_extents(&handle, small.clone(), 16).await;
         rig.pool.export().await.unwrap();
         let mut image = small.to_vec();
         image.resize(40 << 20, 0);
         let disk = in_life(image, 1);
         let mut rig = rig.import(disk.clone()).await;
         rig.pool.grow_disk(0).await.unwrap();
-        rig.pool.allocate_by_chunk().await.unwrap();
         // Each snapshot has a copy of each of the leaves.
         const LEAVES: u64 = 12;
         let bytes = Bytes::open(&handle, &*rig.pool.create_volume(thin(1, LEAVES * 16 * MIB)).await.unwrap());

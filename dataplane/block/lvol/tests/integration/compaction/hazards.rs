@@ -3,18 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_bdev::{BlockDevice, BlockSize, IoError, Lba};
-use basalt_clock::SeededRandom;
-use basalt_device_mem::{Crashes, Fault, FaultyDevice, OperationKind, RecordingDevice};
+use basalt_bdev::{BlockDevice, IoError, Lba};
+use basalt_device_mem::{Fault, FaultyDevice, OperationKind, RecordingDevice};
 use basalt_lvol::PoolHealth;
 use basalt_reactor::Handle;
 use basalt_replica_wire::PageCheck;
 
 use super::{CHUNK, EXTENT, Rig, device, finish};
 use crate::support::late::LateDevice;
-use crate::support::{
-    Bytes, MIB, flip, in_life, page_of_volume, ram, run, snapshot, thin, volume, volume_id,
-};
+use crate::support::{MIB, flip, in_life, page_of_volume, ram, run, volume, volume_id};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
@@ -99,49 +96,6 @@ fn a_chunk_of_the_trash_is_not_dead() {
     });
 }
 
-/// Checks the states that a power failure can leave during a move of shared chunks. Its destination is a
-/// chunk that volume 1 has trimmed without a flush.
-async fn fail_power(handle: Handle) {
-    let disk = Arc::new(RecordingDevice::new(slow(in_life(vec![0; 8 << 20], 1))));
-    let mut rig = Rig::new(&handle, disk.clone()).await;
-    let neighbour = Bytes::open(&handle, &*rig.pool.create_volume(thin(9, MIB)).await.unwrap());
-    neighbour.write(0, &[9; 4096]).await.unwrap();
-    // After a snapshot, its next write needs a grant.
-    rig.pool.snapshot(volume_id(9), snapshot(8)).await.unwrap();
-    rig.delete(8).await;
-    rig.snapshot(1, 2).await;
-    rig.clone_snapshot(2, 3).await;
-    rig.write(3, 0, 30).await;
-    rig.snapshot(3, 4).await;
-    rig.delete(2).await;
-    let first = disk.recording().len();
-    rig.write(1, 0, 0).await;
-    let source = rig.pool.locate_data(volume_id(3), 0);
-    rig.pool.reclaim_idle();
-    while rig.pool.locate_data(volume_id(3), 0) == source {
-        handle.sleep(MILLISECOND / 20).await;
-    }
-    // The end of a grant and a reclaim overtake the checkpoint of the switch.
-    neighbour.write(0, &[9; 4096]).await.unwrap();
-    finish(&handle, &rig.pool).await;
-    assert_eq!(rig.extents(), 2);
-    let mut crashes = Crashes::new(disk.recording(), vec![0; 8 << 20], BlockSize::B512, true);
-    let mut random = SeededRandom::new(1);
-    for point in (first..=disk.recording().len()).flat_map(|point| [point; 3]) {
-        crashes.advance(point);
-        let mut found = rig.import(Arc::new(crashes.state(&mut random).device.with_cache_lifetime(2))).await;
-        let is_trimmed = found.bytes(1).read(0, 4096).await.unwrap() == [0; 4096];
-        found.expect(1, 0, u8::from(!is_trimmed));
-        found.check().await;
-        assert_eq!(found.pool.difference(volume_id(3), volume_id(4)).unwrap().ranges, [], "still shared");
-    }
-}
-
-#[test]
-fn the_power_fails_at_each_step_of_a_move() {
-    run(3, fail_power);
-}
-
 /// Fails one request of a compaction. False if it has fewer.
 async fn fail_request(handle: Handle, is_shared: bool, skip: u64) -> bool {
     let image = in_life(vec![0; 8 << 20], 1);
@@ -151,7 +105,7 @@ async fn fail_request(handle: Handle, is_shared: bool, skip: u64) -> bool {
     rig.pool.reclaim_idle();
     handle.sleep(Duration::from_secs(1)).await;
     disk.faults().clear();
-    let has_failed = rig.pool.usage().compaction.freed == 0;
+    let has_failed = rig.pool.usage().compaction.moved == 0;
     if is_shared && device(&rig.pool, 2).verifier(&handle).replace(2 * CHUNK, &[40; 4096]).await.is_ok() {
         let found = rig.import(in_life(image.to_vec(), 1)).await;
         assert!(found.bytes(2).read(2 * CHUNK, 4096).await.unwrap() == [40; 4096], "a repair is durable");
@@ -329,12 +283,10 @@ fn no_write_follows_an_export() {
 #[test]
 fn every_planted_bug_is_found() {
     crate::support::assert_found(&[
-        ("lvol-compaction-before-commit", the_power_fails_at_each_step_of_a_move),
         ("lvol-compaction-beside-damage", nothing_moves_while_a_map_is_damaged),
         ("lvol-compaction-blesses-rot", rot_is_neither_blessed_nor_made_permanent),
         ("lvol-compaction-drops-checksums", checksums_and_poison_move_with_the_data_and_survive_a_crash),
         ("lvol-compaction-forgets-trash", a_chunk_of_the_trash_is_not_dead),
-        ("lvol-compaction-frees-early", the_power_fails_at_each_step_of_a_move),
         ("lvol-compaction-under-writers", writes_and_trims_race_with_a_move),
         ("lvol-compaction-without-grace", a_move_waits_for_a_write_in_flight),
     ]);

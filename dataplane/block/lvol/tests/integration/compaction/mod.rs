@@ -61,7 +61,7 @@ impl Rig {
         rig
     }
 
-    /// The same with chunks 1 and 2 in an extent each. With `is_shared`, snapshot 2 has all of them too.
+    /// The same with chunks 1 and 2 in a second extent. With `is_shared`, snapshot 2 has all of them too.
     async fn bloated(handle: &Handle, disk: Arc<dyn BlockDevice>, is_shared: bool) -> Self {
         let mut rig = Self::new(handle, disk).await;
         for chunk in [1, 2] {
@@ -72,12 +72,14 @@ impl Rig {
         if is_shared {
             rig.snapshot(1, 2).await;
         }
-        assert_eq!(rig.extents(), 3);
+        assert_eq!(rig.extents(), 2);
         rig
     }
 
+    /// Number of the disk's extents that hold a chunk.
     fn extents(&self) -> u64 {
-        self.pool.usage().used / EXTENT
+        let usage = self.pool.usage();
+        (usage.used + usage.reclaimable + usage.loose) / EXTENT
     }
 
     fn expect(&mut self, number: u8, chunk: u8, value: u8) {

@@ -9,7 +9,7 @@ use super::{EXTENT, Rig, delete, finish};
 use crate::support::{Bytes, MIB, create_of, new_disk, ram, run, snapshot, thin, volume_id};
 
 #[test]
-fn a_volume_of_several_batches_shrinks_to_its_size_and_only_what_changed_is_copied() {
+fn a_volume_of_several_batches_is_gathered_and_only_what_changed_is_copied() {
     const SIZE: u64 = 300 * EXTENT;
     for is_thin in [true, false] {
         run(1, move |handle| async move {
@@ -23,15 +23,15 @@ fn a_volume_of_several_batches_shrinks_to_its_size_and_only_what_changed_is_copi
             for _ in 0..5 {
                 pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
                 for _ in 0..300 {
-                    bytes.write(random.below(SIZE / 4096) * 4096, &[2; 4096]).await.unwrap();
+                    // Odd chunks only: a write to the first chunk of an extent counts as sequential.
+                    bytes.write((random.below(SIZE / 4096) | 1) * 4096, &[2; 4096]).await.unwrap();
                 }
                 delete(&pool, 2).await;
             }
-            let bloated = pool.usage().used;
-            assert!(bloated > 3 * SIZE);
+            assert!(pool.usage().used == SIZE && pool.usage().loose > SIZE / 8);
             finish(&handle, &pool).await;
             let usage = pool.usage();
-            assert_eq!((usage.used, usage.compaction.freed), (SIZE, bloated - SIZE));
+            assert_eq!((usage.used, usage.loose), (SIZE, 0));
             assert!(usage.compaction.moved <= 5 * 300 * 4096);
         });
     }
@@ -43,7 +43,7 @@ async fn fill(rig: &Rig) -> u64 {
     let mut written = 0;
     loop {
         let began = rig.handle.now();
-        if let Err(error) = bytes.write(written * EXTENT, &[9; 4096]).await {
+        if let Err(error) = bytes.write(written * EXTENT, &vec![9; 16 * 4096]).await {
             assert_eq!((error, rig.handle.now().since(began).as_secs()), (IoError::CapacityExceeded, 0));
             return written;
         }
@@ -51,7 +51,7 @@ async fn fill(rig: &Rig) -> u64 {
     }
 }
 
-/// Returns a volume that takes several extents, because four snapshots in the trash have chunks there.
+/// Returns a volume of which four snapshots in the trash have earlier chunks.
 async fn with_trashed_snapshots(handle: &Handle) -> Rig {
     let mut rig = Rig::new(handle, ram(8 * MIB)).await;
     for number in 2..6 {
@@ -62,26 +62,12 @@ async fn with_trashed_snapshots(handle: &Handle) -> Rig {
     }
     rig.rest().await;
     assert_eq!(rig.pool.trash().len(), 4, "nothing is purged while there is room");
+    assert_eq!(rig.pool.usage().used, EXTENT, "the trash brings no pool near full");
     rig
 }
 
 #[test]
-fn the_trash_keeps_no_pool_near_full_and_loses_no_more_than_it_must() {
-    run(5, |handle| async move {
-        let rig = with_trashed_snapshots(&handle).await;
-        let extents = rig.pool.capacity() / EXTENT * 85 / 100 + 1 - rig.extents();
-        rig.pool.create_volume(NewVolume { thin: false, ..thin(9, extents * EXTENT) }).await.unwrap();
-        assert!(rig.pool.usage().is_near_full());
-        for _ in 0..5 {
-            finish(&handle, &rig.pool).await;
-        }
-        assert!(!rig.pool.usage().is_near_full() && !rig.pool.trash().is_empty());
-        rig.check().await;
-    });
-}
-
-#[test]
-fn no_write_is_refused_while_dead_chunks_or_the_trash_hold_space() {
+fn no_write_is_refused_while_loose_chunks_or_the_trash_hold_space() {
     run(2, |handle| async move {
         let fresh = fill(&Rig::new(&handle, ram(8 * MIB)).await).await;
         for is_shared in [false, true] {
@@ -91,6 +77,8 @@ fn no_write_is_refused_while_dead_chunks_or_the_trash_hold_space() {
         }
         let rig = with_trashed_snapshots(&handle).await;
         assert_eq!(fill(&rig).await, fresh);
+        rig.rest().await;
+        delete(&rig.pool, 9).await;
         rig.check().await;
     });
 }
@@ -99,9 +87,10 @@ fn no_write_is_refused_while_dead_chunks_or_the_trash_hold_space() {
 fn a_pool_without_a_free_extent_is_compacted() {
     run(3, |handle| async move {
         let rig = Rig::bloated(&handle, ram(8 * MIB), true).await;
-        rig.pool.create_volume(NewVolume { thin: false, ..thin(9, rig.pool.free()) }).await.unwrap();
+        let whole = rig.pool.free() - rig.pool.usage().loose;
+        rig.pool.create_volume(NewVolume { thin: false, ..thin(9, whole) }).await.unwrap();
         rig.rest().await;
-        assert_eq!(rig.pool.free(), 2 * EXTENT);
+        assert_eq!((rig.pool.free(), rig.pool.usage().loose), (EXTENT, 0));
         rig.check().await;
     });
 }

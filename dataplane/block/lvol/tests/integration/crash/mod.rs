@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use crate::support::{Bytes, CLUSTER, MIB, create, named_all, run, volume};
 use basalt_bdev::{BlockDevice, BlockSize};
@@ -46,8 +45,6 @@ const ALL_VERIFIED: u64 = 3;
 const AGEING: [u64; 2] = [1, 4];
 /// One of so many seeds also runs with writes that overlap in time.
 const OVERLAPPING: u64 = 3;
-/// Share of seeds whose workloads run again, in a pool that allocates by chunk from some moment on.
-const BY_CHUNK: (u64, u64) = (6, 11);
 
 /// Size of a read. It fits the cache of a core.
 const READ_BYTES: usize = 256 << 10;
@@ -294,7 +291,6 @@ fn second_life(
         ageing: recorded.start.ageing,
         overlapping: recorded.start.overlapping,
         appending: recorded.start.appending,
-        switch: recorded.start.switch,
         users: 2,
         existing: survivors(recorded, found),
         steps: 8,
@@ -374,42 +370,31 @@ fn try_workload(recorded: RecordedWorkload, states: usize, again: bool) -> Resul
 /// Runs the workload of a seed and checks `states` of its crash states.
 fn try_seed(seed: u64, states: usize) -> Result<usize, String> {
     let disks: &[u64] = if seed.is_multiple_of(3) { &[8 * MIB, 4 * MIB] } else { &[9 * MIB] };
-    let mut count = 0;
-    let by_chunk = (seed % BY_CHUNK.1 < BY_CHUNK.0).then(|| Duration::from_micros(seed / 4 % 3 * 1500));
-    for switch in std::iter::once(None).chain(by_chunk.map(Some)) {
-        let start = |disks: &[u64]| Start { switch, ..Start::new(seed, disks, 2) };
-        let check = |start: Start, kind: &str| {
-            try_workload(workload(start), states, true)
-                .map_err(|wrong| format!("{kind}, switch at {switch:?}: {wrong}"))
-        };
-        count += check(start(disks), "plain")?;
-        if seed.is_multiple_of(CACHED) {
-            count += check(
-                Start { fast: Some(disks.len()), ..start(&[disks, &[16 * MIB]].concat()) },
-                "with a cache",
-            )?;
-        }
-        if CHECKSUMMED.contains(&(seed % CACHED)) {
-            check(Start { checksums: true, ..start(disks) }, "with checksums")?;
-        }
-        if seed % CACHED == ALL_VERIFIED {
-            let (ageing, overlapping) = (seed.is_multiple_of(2), seed.is_multiple_of(5));
-            let start = Start {
-                checksums: true,
-                all_verified: true,
-                ageing,
-                overlapping,
-                tight: false,
-                ..start(disks)
-            };
-            check(start, "all verified")?;
-        }
-        if seed.is_multiple_of(OVERLAPPING) {
-            check(Start { overlapping: true, appending: true, tight: false, ..start(disks) }, "overlapping")?;
-        }
-        if AGEING.contains(&(seed % CACHED)) {
-            check(Start { ageing: true, checksums: seed % CACHED == AGEING[1], ..start(disks) }, "ageing")?;
-        }
+    let start = |disks: &[u64]| Start::new(seed, disks, 2);
+    let check = |start: Start, kind: &str| {
+        try_workload(workload(start), states, true).map_err(|wrong| format!("{kind}: {wrong}"))
+    };
+    let mut count = check(start(disks), "plain")?;
+    if seed.is_multiple_of(CACHED) {
+        count += check(
+            Start { fast: Some(disks.len()), ..start(&[disks, &[16 * MIB]].concat()) },
+            "with a cache",
+        )?;
+    }
+    if CHECKSUMMED.contains(&(seed % CACHED)) {
+        check(Start { checksums: true, ..start(disks) }, "with checksums")?;
+    }
+    if seed % CACHED == ALL_VERIFIED {
+        let (ageing, overlapping) = (seed.is_multiple_of(2), seed.is_multiple_of(5));
+        let start =
+            Start { checksums: true, all_verified: true, ageing, overlapping, tight: false, ..start(disks) };
+        check(start, "all verified")?;
+    }
+    if seed.is_multiple_of(OVERLAPPING) {
+        check(Start { overlapping: true, appending: true, tight: false, ..start(disks) }, "overlapping")?;
+    }
+    if AGEING.contains(&(seed % CACHED)) {
+        check(Start { ageing: true, checksums: seed % CACHED == AGEING[1], ..start(disks) }, "ageing")?;
     }
     Ok(count)
 }
@@ -484,15 +469,14 @@ fn every_crash_state_keeps_every_promise() {
 #[test]
 fn a_draining_goes_on_after_a_gathering_has_held_its_destinations() {
     let start = Start::new(300, &[8 * MIB, 4 * MIB], 2);
-    let start = Start { overlapping: true, tight: false, switch: Some(Duration::ZERO), ..start };
+    let start = Start { overlapping: true, tight: false, ..start };
     try_workload(workload(start), 150, false).unwrap();
 }
 
 #[test]
 fn workloads_reach_each_saved_sync() {
     for (seed, checksums) in [(6, false), (7, true)] {
-        let start =
-            Start { checksums, switch: Some(Duration::ZERO), ..Start::new(seed, &[9 * MIB, 9 * MIB], 2) };
+        let start = Start { checksums, ..Start::new(seed, &[9 * MIB, 9 * MIB], 2) };
         record_marks();
         let recorded = workload(Start { overlapping: true, appending: true, tight: false, ..start });
         let marks = take_marks();

@@ -53,8 +53,6 @@ pub(crate) struct Start {
     pub(crate) overlapping: bool,
     /// Kind of workload: logs grow by 4 KiB.
     pub(crate) appending: bool,
-    /// Time after which the pool switches to allocation by chunk.
-    pub(crate) switch: Option<Duration>,
     /// Number of concurrent users. 0: the workload only creates the pool.
     pub(crate) users: u64,
     /// Volumes that exist at the start. If there are none, the pool is created.
@@ -82,7 +80,6 @@ impl Start {
             ageing: false,
             overlapping: false,
             appending: false,
-            switch: None,
             users,
             existing: Histories::new(),
             steps: STEPS,
@@ -214,7 +211,7 @@ pub(crate) fn workload(start: Start) -> RecordedWorkload {
             trash::leave_little_room(&pool, &world).await;
         }
         let owned: Vec<VolumeId> = start.existing.keys().copied().collect();
-        let mut tasks = Vec::from_iter(start.switch.map(|delay| ageing::switch(&handle, &pool, delay)));
+        let mut tasks = Vec::new();
         for user in 0..start.users {
             let random = SeededRandom::new(seed * 16 + user);
             let own = owned

@@ -110,7 +110,6 @@ impl Rig {
             config.mirror.region_bytes_min.max(setup.bytes / Regions::MAX as u64);
         let mut cluster =
             Cluster::of((0..HOST).map(node).collect(), world, config, ReactorOptions::default().buffer_bytes);
-        cluster.allocates_by_chunk = true;
         let volume = &mut cluster.volumes[0];
         (volume.size, volume.thin, volume.policy.checksums) = (size, thin, true);
         volume.allowed_hosts = AllowedHosts::Listed(Default::default());

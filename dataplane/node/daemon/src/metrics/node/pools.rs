@@ -11,10 +11,7 @@ use crate::metrics::values::{count, metric_value};
 /// Name, help and value of a family; no value, no sample.
 type Words = (&'static str, &'static str, fn(&PoolCounts) -> Option<f64>);
 
-const GAUGES: [Words; 26] = [
-    ("basalt_pool_allocates_by_chunk", "1 if a small write takes a chunk, and not a whole extent", |pool| {
-        Some(f64::from(u8::from(pool.by_chunk)))
-    }),
+const GAUGES: [Words; 25] = [
     ("basalt_pool_reserved_bytes", "Free space that is held for the overwrites of thick volumes", |pool| {
         Some(metric_value(pool.usage.reserved))
     }),
@@ -231,7 +228,6 @@ mod tests {
         };
         let counts = PoolCounts {
             checksum_memory: 256 << 20,
-            by_chunk: true,
             space: [space(1, None, 100, 30, 70), space(2, Some(id(1)), 20, 10, 0)].into(),
             name: "fast".into(),
             usage: PoolUsage { withheld: 7, ..PoolUsage::default() },

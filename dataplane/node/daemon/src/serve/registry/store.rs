@@ -240,9 +240,6 @@ impl Store {
         if let Err(error) = pool.log_checksums().await {
             tracing::warn!(device = base, %error, "a store does not log its checksums");
         }
-        if let Err(error) = pool.allocate_by_chunk().await {
-            tracing::warn!(device = base, %error, "a store allocates whole clusters");
-        }
         let device = base.clone();
         pool.scrub_every(ScrubSettings::default(), move |found| {
             tracing::warn!(device, "the scrub of a store found: {}: {}", found.subject, found.explanation);

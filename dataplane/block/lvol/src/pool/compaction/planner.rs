@@ -1,6 +1,6 @@
-//! Plan of a compaction in a pool that allocates by chunk. Does no I/O.
+//! Planner of compaction. Does no I/O.
 //!
-//! Dead chunks are free there, so an extent of a family's volumes needs the first of these that applies:
+//! An extent of a family's volumes needs the first of these that applies:
 //!
 //! 1. **Merge** a base that no volume in service has as its source with the chunks that inherit from it.
 //! 2. **Evacuate** its chunks from the sparse extents that are being drained.
