@@ -166,6 +166,11 @@ mod tests {
     }
 
     #[test]
+    fn a_pair_with_an_unreadable_page_has_no_record() {
+        assert_eq!([found(page(4), Vec::new()), found(Vec::new(), page(5))], [None, None]);
+    }
+
+    #[test]
     fn rot_never_brings_an_older_store_back() {
         for byte in (0..PAGE_BYTES).step_by(7) {
             let mut rotten = page(4);

@@ -31,6 +31,11 @@ pub(super) struct RecordPages {
 }
 
 /// Reads a pair. `None`: it is damaged.
+///
+/// A read error never brings an older record back, even if it is transient. A page counts only if an intact
+/// sector of the other page proves that no later store was completed there. An unreadable page has no such
+/// sector, so the whole pair counts as damaged, and the replica says that any region may differ. The next
+/// store commits a new pair. Until then, an import that can read both pages finds the last store in them.
 pub(super) async fn read_pair(
     pointer: &RecordPointer,
     locate: impl Fn(PageNumber) -> Option<(Rc<DiskIo>, u64)>,
