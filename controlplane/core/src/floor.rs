@@ -18,9 +18,10 @@ impl<D: Disk> Member<D> {
         self.state.level() >= FeatureLevel::FLOOR
     }
 
-    /// Proposes the raise, if this member leads below the floor and no member is too old.
+    /// Proposes the raise, if this member leads below the floor, and the members are listed and not too old.
     pub(crate) fn tick_floor(&mut self) {
-        if !self.has_reached_floor() && self.leads() && self.member_below_floor().is_none() {
+        let is_listed = self.state.members().contains_key(&self.config.member.id);
+        if !self.has_reached_floor() && self.leads() && is_listed && self.member_below_floor().is_none() {
             self.propose_own(Topic::Floor, Body::SetFeatureLevel { level: FeatureLevel::FLOOR });
         }
     }
