@@ -7,7 +7,7 @@
 //! desired state is sent below level 20.
 
 use basalt_model::{Command, FeatureLevel, Outcome, Revision, State};
-use flate2::{Crc, read::GzDecoder};
+use flate2::{Crc, read::MultiGzDecoder};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 
@@ -22,7 +22,7 @@ fn logs_have_the_effect_that_they_had_in_release_0_3() {
     let path = std::env::var_os("BASALT_REPLAY_LOGS").unwrap_or(golden.into());
     let (mut log, mut state) = (String::new(), State::new());
     let mut entries = 0;
-    for line in BufReader::new(GzDecoder::new(File::open(path).unwrap())).lines() {
+    for line in BufReader::new(MultiGzDecoder::new(File::open(path).unwrap())).lines() {
         let line = line.unwrap();
         let (head, rest) = line.split_once(' ').unwrap();
         let Ok(revision) = head.parse() else {
