@@ -48,15 +48,16 @@ fn sample() -> (Image, Contents) {
         // Two leaves and a node above them.
         let other = pool.create_volume(thin(2, 40 * MIB)).await.unwrap();
         let bytes = Bytes::open(&handle, &*other);
-        for extent in 0..28_u64 {
+        for extent in 0..40_u64 {
             bytes.write(extent << 16, &[2; 65536]).await.unwrap();
         }
         bytes.write(39 * MIB, &[3; 4096]).await.unwrap();
-        // Scattered extents, so many that a leaf needs an overflow page.
+        // Scattered extents, so many that a leaf needs an overflow page. They are written from their ends,
+        // so that no write counts as sequential.
         for round in 0..8_u8 {
             pool.snapshot(volume_id(2), snapshot(10 + round)).await.unwrap();
-            for extent in 0..28_u64 {
-                let chunk = u64::from(round) * 4096;
+            for extent in 0..40_u64 {
+                let chunk = u64::from(15 - round) * 4096;
                 bytes.write((extent << 16) + chunk, &[40 + round; 4096]).await.unwrap();
             }
             pool.rename(volume_id(2), &format!("round {round}")).await.unwrap();

@@ -17,7 +17,7 @@ async fn striped(handle: &Handle, disks: &[Arc<dyn BlockDevice>]) -> Pool {
     create_as(handle, new, EXTENT_BYTES, DiskLayout::Striped).await.unwrap()
 }
 
-/// Marks an extent of a volume, so that it can be found on a disk. A whole first chunk begins an extent there.
+/// Marks an extent of a volume, so that it can be found on a disk. A whole first chunk begins a new extent.
 async fn mark(bytes: &Bytes, volume: u8, extent: u64) {
     let mark = [u64::from(volume), extent].map(u64::to_le_bytes).concat().repeat(4096);
     bytes.write(extent * MIB, &mark).await.unwrap();

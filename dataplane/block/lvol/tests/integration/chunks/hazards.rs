@@ -13,7 +13,7 @@ use basalt_reactor::Handle;
 use super::{CHUNK, EXTENT, PAGE, Rig};
 use crate::compaction::{device, finish};
 use crate::support::late::LateDevice;
-use crate::support::{Bytes, MIB, flip, in_life, page_of_volume, ram, run, volume, volume_id};
+use crate::support::{Bytes, MIB, flip, in_life, page_of_volume, ram, run, snapshot, volume, volume_id};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const DISK_BYTES: usize = 8 << 20;
@@ -229,9 +229,11 @@ fn the_power_fails_during_a_fold_into_a_chunk_that_was_trimmed_without_a_flush()
         let disk = Arc::new(RecordingDevice::new(slow(in_life(vec![0; DISK_BYTES], 1))));
         let mut rig = Rig::new(&handle, disk.clone()).await;
         rig.create_full(1, EXTENT, true).await;
-        rig.create_full(9, EXTENT, true).await;
-        // After a snapshot, the next write of the neighbour needs a grant.
-        rig.snapshot(9, 8).await;
+        // The neighbour has no checksums, so its writes are quick. After a snapshot, the next needs a grant.
+        let neighbour =
+            Bytes::open(&handle, &*rig.pool.create_volume(volume(9, EXTENT * PAGE)).await.unwrap());
+        neighbour.write(0, &[9; 4096]).await.unwrap();
+        rig.pool.snapshot(volume_id(9), snapshot(8)).await.unwrap();
         rig.delete(8).await;
         rig.snapshot(1, 2).await;
         rig.clone_snapshot(2, 3).await;
@@ -247,7 +249,7 @@ fn the_power_fails_during_a_fold_into_a_chunk_that_was_trimmed_without_a_flush()
             handle.sleep(MILLISECOND / 20).await;
         }
         // The end of a grant and a reclaim overtake the checkpoint of the switch.
-        rig.write(9, 0, 1).await;
+        neighbour.write(0, &[9; 4096]).await.unwrap();
         finish(&handle, &rig.pool).await;
         assert_eq!((rig.chunks(), rig.pool.usage().loose), (32, 0));
         fail_power(&rig, &disk, first, async |found| {
