@@ -232,6 +232,14 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              damagedHistories:
+                description: >-
+                  Histories whose newest verified backup is damaged. The next backup of each is
+                  verified after a day.
+                items:
+                  type: string
+                nullable: true
+                type: array
               folderId:
                 description: >-
                   Identity of a folder, from its first probe. A node that finds another one there

@@ -100,7 +100,7 @@ spec:
                   Highest feature level to use. Absent: each upgrade ends by raising the level, after which older
                   versions cannot run.
                 format: int32
-                minimum: 5.0
+                minimum: 20.0
                 nullable: true
                 type: integer
               firewall:

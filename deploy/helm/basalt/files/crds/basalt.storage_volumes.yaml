@@ -161,9 +161,9 @@ spec:
                 type: boolean
               checksums:
                 description: |-
-                  A checksum for each 4 KiB of data, checked at every read. Absent: true for a new volume from feature
-                  level 16 on, and unchanged for an existing one. Can be turned on while hosts use the volume, and never
-                  off. With `source` the default follows the snapshot, and a thin volume always inherits its checksums.
+                  A checksum for each 4 KiB of data, checked at every read. Absent: true for a new volume, and unchanged
+                  for an existing one. Can be turned on while hosts use the volume, and never off. With `source` the
+                  default follows the snapshot, and a thin volume always inherits its checksums.
                 nullable: true
                 type: boolean
               encrypted:
@@ -1099,6 +1099,32 @@ spec:
                     default: ""
                     description: The present step or problem, in a sentence.
                     type: string
+                  order:
+                    description: >-
+                      Logical time of that data. It decides which backup is older, whatever the
+                      clocks have shown.
+                    nullable: true
+                    properties:
+                      backupId:
+                        description: Id of the backup.
+                        type: string
+                      fresh:
+                        description: True if the snapshot was taken for this backup.
+                        type: boolean
+                      incarnation:
+                        description: Incarnation of the control plane that took its snapshot.
+                        format: int64
+                        type: integer
+                      revision:
+                        description: Revision that created the snapshot.
+                        format: int64
+                        type: integer
+                    required:
+                    - backupId
+                    - fresh
+                    - incarnation
+                    - revision
+                    type: object
                   phase:
                     default: Restoring
                     description: "`Restoring`, or `Standby` and then `Promoting`; finally `Restored`."
