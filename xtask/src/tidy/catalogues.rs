@@ -27,8 +27,20 @@ const CATALOGUES: [Catalogue; 2] = [
 ];
 
 /// Strings that look like a reason and are none.
-const NO_REASONS: &[&str] =
-    &["Failed", "Gi", "LinkKey", "NoExecute", "Pi", "Snapshot", "StorageNode", "String", "Ti", "Volume"];
+const NO_REASONS: &[&str] = &[
+    "Failed",
+    "Gi",
+    "LinkKey",
+    "NoExecute",
+    "Pi",
+    "Snapshot",
+    "StorageNode",
+    "String",
+    "Ti",
+    "Unsafe",
+    "Volume",
+    "WriteThrough",
+];
 
 pub(super) fn judge(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
