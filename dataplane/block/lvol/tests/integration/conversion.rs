@@ -182,7 +182,7 @@ fn a_conversion_can_be_cut_anywhere() {
 fn a_pool_without_a_free_chunk_or_room_for_metadata_is_converted() {
     run(3, |handle| async move {
         let disk = in_life(vec![0; 8 << 20], 1);
-        let pool = create(&handle, std::slice::from_ref(&disk)).await.unwrap();
+        let pool = create(&handle, &[disk.clone() as _]).await.unwrap();
         pool.create_volume(volume(1, pool.free())).await.unwrap();
         Bytes::open(&handle, &*device(&pool, 1)).write_durably(0, &[7; PAGE]).await.unwrap();
         for number in 1 << 16.. {
