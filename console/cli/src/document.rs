@@ -134,8 +134,7 @@ fn replication(volume: &Volume) -> Value {
 /// A snapshot.
 pub(crate) fn snapshot(snapshot: &Snapshot) -> Value {
     let (reason, message) = why(&snapshot.state);
-    let members = snapshot.replication.iter().flat_map(|set| set.members().map(|replica| replica.node()));
-    let holders = members.chain(snapshot.replication.is_none().then_some(&snapshot.placement.node));
+    let holders = snapshot.replicas().members().map(|replica| &replica.placement.node);
     let incomplete =
         snapshot.incomplete_copies().map(|copy| json!({ "node": copy.node(), "percent": copy.progress }));
     json!({

@@ -116,7 +116,7 @@ fn phase(snapshot: &Snapshot) -> String {
 
 /// Number of complete copies of a snapshot, and the progress of the others.
 fn copies(snapshot: &Snapshot) -> String {
-    let complete = snapshot.replication.as_ref().map_or(1, |set| set.members().count());
+    let complete = snapshot.replicas().members().count();
     snapshot.copy_progress().map_or_else(|| complete.to_string(), |words| format!("{complete}, {words}"))
 }
 

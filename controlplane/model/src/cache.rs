@@ -215,9 +215,8 @@ impl State {
         volume: &Volume,
         spec: &VolumeSpec,
     ) -> Result<(), CacheRefusal> {
-        let members = volume.replication.iter().flat_map(|replication| replication.members());
-        let sound = members.filter(|member| !member.is_lost());
-        let verdicts = sound.map(|member| self.check_consent(spec, &member.placement));
+        let sound = volume.replicas().members().filter(|member| !member.is_lost());
+        let verdicts = sound.map(|member| self.check_consent(spec, member.placement));
         verdicts.reduce(Result::or).unwrap_or_else(|| self.check_consent(spec, &volume.placement))
     }
 

@@ -6,10 +6,11 @@
 
 use crate::ids::{Bytes, VolumeId};
 use crate::placement::Placement;
-use crate::replication::Replication;
+use crate::replica_set::ReplicaSet;
+use crate::replica_view::ReplicaView;
 use crate::snapshot::Snapshot;
 use crate::state::State;
-use crate::volume::{Volume, VolumeObserved};
+use crate::volume::Volume;
 use std::collections::BTreeMap;
 
 /// Data that a new replica adds to a pool beyond its claim. A thick replica adds none: its claim is a
@@ -87,7 +88,7 @@ impl State {
         let family = self.snapshots_of(volume).map(|snapshot| snapshot.id).chain([volume]);
         let copies = family.filter_map(|id| self.replication(id)?.at(placement));
         let origin = self.origin_of(volume).filter(|origin| origin.placements().any(|at| at == placement));
-        let copies = copies.map(|copy| mapped(copy.internal.observed.as_ref()));
+        let copies = copies.map(|copy| copy.view(None).mapped());
         let charged = self.charged_with_snapshots(volume, placement);
         copies.chain(origin.map(Snapshot::mapped)).fold(charged, Ord::max)
     }
@@ -105,17 +106,14 @@ impl State {
 impl Volume {
     /// Mapped bytes of a thin volume; 0 for a thick one.
     pub(crate) fn thin_data(&self) -> Bytes {
-        if self.spec.thin { largest(self.replication.as_ref(), self.observed.as_ref()) } else { Bytes(0) }
+        if self.spec.thin { largest(self.replicas()) } else { Bytes(0) }
     }
 
     /// Mapped bytes of the replica in a pool that no other volume shares. Those of a restored volume are
     /// unknown, and count as 0.
     pub(crate) fn unshared_in(&self, placement: &Placement) -> Bytes {
-        let observed = match &self.replication {
-            Some(replication) => replication.at(placement).and_then(|copy| copy.internal.observed.as_ref()),
-            None => self.observed.as_ref(),
-        };
-        mapped(observed.filter(|_| self.restored_from.is_none()))
+        let replica = self.replicas().at(placement).filter(|_| self.restored_from.is_none());
+        replica.map(ReplicaView::mapped).unwrap_or_default()
     }
 }
 
@@ -134,16 +132,11 @@ impl Snapshot {
     }
 
     fn mapped(&self) -> Bytes {
-        largest(self.replication.as_ref(), self.observed.as_ref())
+        largest(self.replicas())
     }
 }
 
-/// Mapped bytes of the largest member, or of an unreplicated volume.
-fn largest(replication: Option<&Replication>, single: Option<&VolumeObserved>) -> Bytes {
-    let members = replication.into_iter().flat_map(Replication::members);
-    members.map(|member| mapped(member.internal.observed.as_ref())).max().unwrap_or_else(|| mapped(single))
-}
-
-fn mapped(observed: Option<&VolumeObserved>) -> Bytes {
-    observed.and_then(|observed| observed.allocated).unwrap_or_default()
+/// Mapped bytes of the largest in-sync replica.
+fn largest(replicas: ReplicaSet<'_>) -> Bytes {
+    replicas.members().map(ReplicaView::mapped).max().unwrap_or(replicas.main().mapped())
 }

@@ -6,6 +6,7 @@
 
 use crate::command::FeatureLevel;
 use crate::cordon::{Cordon, CordonPhase, CordonReview, CordonTransition, DrainPolicy, Presence};
+use crate::dataset::DatasetRef;
 use crate::ids::{MemberId, NodeName};
 use crate::node::{Node, Problem};
 use crate::replication::{Drain, Replica, Replication, Stage};
@@ -114,8 +115,7 @@ impl<'a> Survey<'a> {
 
     /// Returns the volumes with a replica on the node that may hold data.
     fn volumes(&self) -> impl Iterator<Item = &'a Volume> {
-        let has_data =
-            |volume: &&Volume| volume.provisioned && !matches!(volume.lifecycle, Lifecycle::Deleting(_));
+        let has_data = |volume: &&Volume| volume.provisioned && !volume.is_going();
         self.state.volumes_on(self.node).filter(has_data)
     }
 
@@ -149,15 +149,13 @@ impl<'a> Survey<'a> {
 
     /// Returns true if a volume needs its replica on this node.
     fn is_needed_by(&self, volume: &'a Volume) -> bool {
-        let Some(set) = &volume.replication else { return !self.is_abandoned(volume) };
+        let Some(set) = &volume.replication else {
+            return !volume.replicas().is_lost(self.state.nodes.get(self.node));
+        };
         let Some(own) = set.on(self.node).filter(|own| !own.is_lost()) else { return false };
         set.internal.stage == Stage::Verifying
             || set.awaited(volume.epoch).any(|awaited| awaited.id == own.id)
             || (own.role.is_member() && self.stand_ins(volume).next().is_none())
-    }
-
-    fn is_abandoned(&self, volume: &Volume) -> bool {
-        self.state.nodes.get(self.node).is_some_and(|node| node.is_lost(&volume.placement.pool))
     }
 
     fn last_replica(&self) -> Option<Problem> {
@@ -281,29 +279,19 @@ impl<'a> Survey<'a> {
     /// Returns the problem of a node that still has replicas. One that cannot move is named first.
     fn unevicted(&self) -> Option<Problem> {
         let node = self.state.nodes.get(self.node).filter(|node| !node.abandoned)?;
-        let volumes = self.state.volumes_on(self.node);
-        let volumes =
-            volumes.map(|it| ("volume", it.name.as_str(), &it.lifecycle, &it.placement, &it.replication));
-        let snapshots = self.state.snapshots_on(self.node);
-        let snapshots =
-            snapshots.map(|it| ("snapshot", it.name.as_str(), &it.lifecycle, &it.placement, &it.replication));
-        let (mut first, mut stuck, mut count) = (None, None, 0);
-        for (kind, name, lifecycle, placement, set) in volumes.chain(snapshots) {
-            if matches!(lifecycle, Lifecycle::Deleting(_)) || (set.is_none() && node.is_lost(&placement.pool))
-            {
-                continue;
-            }
-            let why = || set.as_ref().map_or_else(|| node.hindrance(&placement.pool), Replication::obstacle);
-            stuck = stuck.or_else(|| Some(format!("{kind} {name} cannot move: {}", why()?)));
-            first.get_or_insert((kind, name));
-            count += 1;
-        }
-        let (kind, name) = first?;
+        let has_left = |it: &DatasetRef<'_>| {
+            it.is_going() || (it.replicas.mirror().is_none() && it.replicas.is_lost(Some(node)))
+        };
+        let remaining = || self.state.datasets_on(self.node).filter(|it| !has_left(it));
+        let first = remaining().next()?.title();
+        let stuck = remaining().find_map(|it| {
+            it.replicas.obstacle(node).map(|why| format!("{} cannot move: {why}", it.title()))
+        });
         Some(match stuck {
             Some(why) => Problem::new("EvictionBlocked", format!("{why}; repair that, or add a node")),
             None => Problem::new(
                 "Evicting",
-                format!("{kind} {name}{} must move to other nodes first: wait", and_more(count - 1)),
+                format!("{first}{} must move to other nodes first: wait", and_more(remaining().count() - 1)),
             ),
         })
     }

@@ -50,6 +50,14 @@ pub(crate) fn refresh_volume(volume: &mut Volume, nodes: &Nodes) -> bool {
         | update(&mut volume.state, state)
 }
 
+/// Completes the detaches of a mirror that has lost all members, because no target acknowledges a write
+/// without them. Returns true if there was one.
+pub(crate) fn end_moot_detaches(volume: &mut Volume) -> bool {
+    let is_dead = |known: &Replication| known.is_lost() && known.internal.stage != Stage::Verifying;
+    volume.replication.as_ref().is_some_and(is_dead)
+        && !std::mem::take(&mut volume.attachments.detaching).is_empty()
+}
+
 /// Recomputes the derived fields of a snapshot. Returns true if one changed.
 pub(crate) fn refresh_snapshot(snapshot: &mut Snapshot, nodes: &Nodes) -> bool {
     let Some(replication) = &mut snapshot.replication else {

@@ -1,10 +1,10 @@
 //! Index that is derived from the rest of the state.
 
+use crate::dataset::{DatasetRef, Kind};
 use crate::ids::{NodeName, RequestId, Revision, SnapshotName, VolumeId, VolumeName};
 use crate::placement::Placement;
-use crate::replication::Replication;
 use crate::scheduler::RebuildSide;
-use crate::snapshot::Snapshot;
+
 use crate::space::CommittedSpace;
 use crate::volume::{Lifecycle, Volume};
 use basalt_desired::ReplicaRole;
@@ -38,98 +38,63 @@ pub(crate) struct Index {
     pub(crate) expiry: BTreeMap<Revision, RequestId>,
 }
 
+/// Direction of a change of the index.
+#[derive(Clone, Copy)]
+pub(crate) enum Listing {
+    Add,
+    /// The volume or snapshot must be as it was when it was added.
+    Remove,
+}
+
 impl Index {
-    /// Adds a volume.
-    pub(crate) fn add(&mut self, volume: &Volume) {
-        if volume.lifecycle != Lifecycle::Released {
-            self.by_name.insert(volume.name.clone(), volume.id);
+    /// Adds a volume or snapshot, or takes it out.
+    pub(crate) fn note(&mut self, dataset: DatasetRef<'_>, listing: Listing) {
+        let (id, adds) = (dataset.id, matches!(listing, Listing::Add));
+        let list = |ids: &mut BTreeSet<VolumeId>| if adds { ids.insert(id) } else { ids.remove(&id) };
+        let claim = if adds { CommittedSpace::add } else { CommittedSpace::remove };
+        if let Some(key) = &dataset.key {
+            edit(&mut self.by_key, key, list);
         }
-        if let Some(origin) = volume.origin() {
-            edit(&mut self.clones_by_origin, &origin, |ids| ids.insert(volume.id));
+        for replica in dataset.replicas.all().filter(|replica| !replica.in_sync) {
+            edit(&mut self.arriving, replica.placement, list);
         }
-        for placement in volume.placements() {
-            edit(&mut self.by_node, &placement.node, |ids| ids.insert(volume.id));
-            edit(&mut self.claims, placement, |claims| claims.add(volume.claim_on(&placement.node)));
-            edit(&mut self.mapped, placement, |sum| *sum += u128::from(volume.unshared_in(placement).0));
-        }
-        if let Some(key) = &volume.key {
-            edit(&mut self.by_key, key, |ids| ids.insert(volume.id));
-        }
-        self.note_arrivals(volume.replication.as_ref(), |ids| ids.insert(volume.id));
-        for socket in volume.attachments.sockets() {
-            edit(&mut self.sockets_by_node, &socket.node, |ids| ids.insert(volume.id));
-        }
-        self.count_work(volume, |count| *count += 1);
-    }
-
-    /// Takes a volume out; it must be as it was when it was added.
-    pub(crate) fn remove(&mut self, volume: &Volume) {
-        if volume.lifecycle != Lifecycle::Released {
-            self.by_name.remove(&volume.name);
-        }
-        if let Some(origin) = volume.origin() {
-            edit(&mut self.clones_by_origin, &origin, |ids| ids.remove(&volume.id));
-        }
-        for placement in volume.placements() {
-            edit(&mut self.by_node, &placement.node, |ids| ids.remove(&volume.id));
-            edit(&mut self.claims, placement, |claims| claims.remove(volume.claim_on(&placement.node)));
-            edit(&mut self.mapped, placement, |sum| *sum -= u128::from(volume.unshared_in(placement).0));
-        }
-        if let Some(key) = &volume.key {
-            edit(&mut self.by_key, key, |ids| ids.remove(&volume.id));
-        }
-        self.note_arrivals(volume.replication.as_ref(), |ids| ids.remove(&volume.id));
-        for socket in volume.attachments.sockets() {
-            edit(&mut self.sockets_by_node, &socket.node, |ids| ids.remove(&volume.id));
-        }
-        self.count_work(volume, |count| *count -= 1);
-    }
-
-    /// Adds a snapshot.
-    pub(crate) fn add_snapshot(&mut self, snapshot: &Snapshot) {
-        if snapshot.lifecycle != Lifecycle::Released {
-            self.snapshots_by_name.insert(snapshot.name.clone(), snapshot.id);
-        }
-        edit(&mut self.snapshots_by_source, &snapshot.source, |ids| ids.insert(snapshot.id));
-        for placement in snapshot.placements() {
-            edit(&mut self.snapshots_by_node, &placement.node, |ids| ids.insert(snapshot.id));
-            edit(&mut self.claims, placement, |claims| claims.add(snapshot.claim()));
-        }
-        if let Some(key) = &snapshot.key {
-            edit(&mut self.by_key, key, |ids| ids.insert(snapshot.id));
-        }
-        if snapshot.unfinished_import().is_some() {
-            edit(&mut self.arriving, &snapshot.placement, |ids| ids.insert(snapshot.id));
-        }
-        self.note_arrivals(snapshot.replication.as_ref(), |ids| ids.insert(snapshot.id));
-    }
-
-    /// Takes a snapshot out; it must be as it was when it was added.
-    pub(crate) fn remove_snapshot(&mut self, snapshot: &Snapshot) {
-        if snapshot.lifecycle != Lifecycle::Released {
-            self.snapshots_by_name.remove(&snapshot.name);
-        }
-        edit(&mut self.snapshots_by_source, &snapshot.source, |ids| ids.remove(&snapshot.id));
-        for placement in snapshot.placements() {
-            edit(&mut self.snapshots_by_node, &placement.node, |ids| ids.remove(&snapshot.id));
-            edit(&mut self.claims, placement, |claims| claims.remove(snapshot.claim()));
-        }
-        if let Some(key) = &snapshot.key {
-            edit(&mut self.by_key, key, |ids| ids.remove(&snapshot.id));
-        }
-        if snapshot.unfinished_import().is_some() {
-            edit(&mut self.arriving, &snapshot.placement, |ids| ids.remove(&snapshot.id));
-        }
-        self.note_arrivals(snapshot.replication.as_ref(), |ids| ids.remove(&snapshot.id));
-    }
-
-    fn note_arrivals(
-        &mut self,
-        copies: Option<&Replication>,
-        note: impl Fn(&mut BTreeSet<VolumeId>) -> bool,
-    ) {
-        for copy in copies.iter().flat_map(|all| &all.replicas).filter(|copy| !copy.role.is_member()) {
-            edit(&mut self.arriving, &copy.placement, &note);
+        let is_named = *dataset.lifecycle != Lifecycle::Released;
+        match dataset.kind {
+            Kind::Volume(volume) => {
+                if is_named {
+                    set(&mut self.by_name, &volume.name, adds.then_some(id));
+                }
+                if let Some(origin) = volume.origin() {
+                    edit(&mut self.clones_by_origin, &origin, list);
+                }
+                for placement in volume.placements() {
+                    edit(&mut self.by_node, &placement.node, list);
+                    edit(&mut self.claims, placement, |sum| claim(sum, volume.claim_on(&placement.node)));
+                    let mapped = u128::from(volume.unshared_in(placement).0);
+                    edit(
+                        &mut self.mapped,
+                        placement,
+                        |sum| if adds { *sum += mapped } else { *sum -= mapped },
+                    );
+                }
+                for socket in volume.attachments.sockets() {
+                    edit(&mut self.sockets_by_node, &socket.node, list);
+                }
+                self.count_work(volume, if adds { |count| *count += 1 } else { |count| *count -= 1 });
+            }
+            Kind::Snapshot(snapshot) => {
+                if is_named {
+                    set(&mut self.snapshots_by_name, &snapshot.name, adds.then_some(id));
+                }
+                edit(&mut self.snapshots_by_source, &snapshot.source, list);
+                for placement in snapshot.placements() {
+                    edit(&mut self.snapshots_by_node, &placement.node, list);
+                    edit(&mut self.claims, placement, |sum| claim(sum, snapshot.claim()));
+                }
+                if snapshot.unfinished_import().is_some() {
+                    edit(&mut self.arriving, &snapshot.placement, list);
+                }
+            }
         }
     }
 
@@ -148,6 +113,13 @@ impl Index {
             }
         }
     }
+}
+
+fn set<K: Ord + Clone>(names: &mut BTreeMap<K, VolumeId>, name: &K, id: Option<VolumeId>) {
+    match id {
+        Some(id) => names.insert(name.clone(), id),
+        None => names.remove(name),
+    };
 }
 
 /// Changes the entry of a map in which an absent one stands for the default.

@@ -7,10 +7,11 @@ use crate::command::FeatureLevel;
 use crate::ids::{NodeName, SnapshotName, Timestamp};
 use crate::node::Problem;
 use crate::old_levels::OldRule;
-use crate::placement::Placement;
+use crate::replica_set::ReplicaSet;
+use crate::replica_view::ReplicaView;
 use crate::replication::Replication;
 use crate::snapshot::Snapshot;
-use crate::volume::{Lifecycle, Volume, VolumeObserved, VolumeState};
+use crate::volume::{Lifecycle, Volume, VolumeObserved};
 use basalt_desired::{IntegrityReport, VolumePolicy};
 use serde::{Deserialize, Serialize};
 
@@ -150,10 +151,10 @@ impl Integrity {
     }
 
     /// Summarizes the blocks of some copies. The caller adds their scrubs.
-    fn of_blocks(copies: &[Holder<'_>], snapshot: Option<&SnapshotName>, since: Timestamp) -> Self {
-        let reports = || copies.iter().filter_map(|copy| copy.report);
+    fn of_blocks(copies: &[ReplicaView<'_>], snapshot: Option<&SnapshotName>, since: Timestamp) -> Self {
+        let reports = || copies.iter().filter_map(|copy| copy.integrity());
         let all = |holds: &dyn Fn(&IntegrityReport) -> bool| {
-            copies.iter().all(|copy| copy.report.is_some_and(holds))
+            copies.iter().all(|copy| copy.integrity().is_some_and(holds))
         };
         let first = reports().next().map_or(&[][..], |report| &report.bad_offsets[..]);
         let lost_offsets: Vec<u64> = first
@@ -162,10 +163,10 @@ impl Integrity {
             .filter(|offset| all(&|report| report.bad_offsets.contains(offset)))
             .collect();
         let damage = copies.iter().filter_map(|copy| {
-            let report = copy.report.filter(|report| report.bad > 0)?;
+            let report = copy.integrity().filter(|report| report.bad > 0)?;
             Some(Damage {
                 snapshot: snapshot.cloned(),
-                node: copy.node.clone(),
+                node: copy.placement.node.clone(),
                 blocks: report.bad,
                 offsets: report.bad_offsets.clone(),
                 lost_offsets: lost_offsets.clone(),
@@ -188,8 +189,8 @@ impl Integrity {
     }
 
     /// Adds the scrubs that these copies have recorded, each of its own, and completes the state.
-    fn with_scrubs(mut self, copies: &[Holder<'_>], policy: &VolumePolicy) -> Self {
-        let reports = || copies.iter().filter_map(|copy| copy.report);
+    fn with_scrubs(mut self, copies: &[ReplicaView<'_>], policy: &VolumePolicy) -> Self {
+        let reports = || copies.iter().filter_map(|copy| copy.integrity());
         self.scrub_requested = copies.iter().any(|copy| copy.owes_scrub(policy));
         self.scrubbed_at = reports()
             .filter_map(|report| report.scrubbed_at)
@@ -262,17 +263,22 @@ impl Volume {
         level: FeatureLevel,
     ) -> Integrity {
         let since = self.integrity.as_ref().map_or(now, |known| known.since);
-        let copies = holders(self.replication.as_ref(), &self.placement, &self.observed, &self.state);
-        let (policy, is_target) = (self.policy(), |copy: &Holder<'_>| *copy.node == self.placement.node);
+        let copies = holders(self.replicas());
+        let (policy, is_target) =
+            (self.policy(), |copy: &ReplicaView<'_>| copy.placement.node == self.placement.node);
         // The target scrubs for all replicas, and each stores the record. A new replica has none.
         let newest = copies.iter().copied().max_by_key(|copy| {
-            (!copy.owes_scrub(&policy), copy.report.and_then(|report| report.scrubbed_at), is_target(copy))
+            (
+                !copy.owes_scrub(&policy),
+                copy.integrity().and_then(|report| report.scrubbed_at),
+                is_target(copy),
+            )
         });
         let mut own = Integrity::of_blocks(&copies, None, since).with_scrubs(newest.as_slice(), &policy);
         own.found = found_by_all(self.replication.as_ref(), level).unwrap_or(own.found);
-        own.scrub_percent = copies.into_iter().filter(is_target).find_map(Holder::scrub_percent);
+        own.scrub_percent = copies.into_iter().filter(is_target).find_map(ReplicaView::scrub_percent);
         own.overdue_at.take_if(|_| self.lifecycle != Lifecycle::Active);
-        let kept = snapshots.filter(|snapshot| !snapshot.is_going() && !is_faulted(&snapshot.state));
+        let kept = snapshots.filter(|snapshot| !snapshot.is_going() && !snapshot.replicas().main().is_lost());
         kept.filter_map(|snapshot| snapshot.integrity.as_ref()).fold(own, Integrity::including)
     }
 }
@@ -281,55 +287,32 @@ impl Snapshot {
     /// Computes its summary. Each holder scrubs its own copy, and one that is away is not waited for.
     pub(crate) fn summary(&self, now: Timestamp, level: FeatureLevel) -> Integrity {
         let since = self.integrity.as_ref().map_or(now, |known| known.since);
-        let mut copies = holders(self.replication.as_ref(), &self.placement, &self.observed, &self.state);
+        let mut copies = holders(self.replicas());
         let blocks = Integrity::of_blocks(&copies, Some(&self.name), since);
         if copies.iter().any(|copy| copy.is_online) {
             copies.retain(|copy| copy.is_online);
         }
-        let scrub_percent = copies.iter().copied().filter_map(Holder::scrub_percent).min();
+        let scrub_percent = copies.iter().copied().filter_map(ReplicaView::scrub_percent).min();
         let found = found_by_all(self.replication.as_ref(), level).unwrap_or(blocks.found);
         Integrity { scrub_percent, found, ..blocks.with_scrubs(&copies, &self.policy) }
     }
 }
 
-/// In-sync copy that is not lost.
-#[derive(Clone, Copy)]
-struct Holder<'a> {
-    node: &'a NodeName,
-    is_online: bool,
-    report: Option<&'a IntegrityReport>,
-}
-
-impl Holder<'_> {
+impl ReplicaView<'_> {
     fn owes_scrub(self, policy: &VolumePolicy) -> bool {
         policy
             .scrub_request
-            .is_some_and(|asked| self.report.is_none_or(|seen| seen.scrubbed_request != asked))
+            .is_some_and(|asked| self.integrity().is_none_or(|seen| seen.scrubbed_request != asked))
     }
 
     fn scrub_percent(self) -> Option<u8> {
-        self.report.filter(|_| self.is_online)?.scrub_percent
+        self.integrity().filter(|_| self.is_online)?.scrub_percent
     }
 }
 
-fn holders<'a>(
-    replication: Option<&'a Replication>,
-    placement: &'a Placement,
-    observed: &'a Option<VolumeObserved>,
-    state: &VolumeState,
-) -> Vec<Holder<'a>> {
-    let Some(replication) = replication else {
-        let only = Holder { node: &placement.node, is_online: state.is_served(), report: report(observed) };
-        return Vec::from_iter((!is_faulted(state)).then_some(only));
-    };
-    let members = replication.members().filter(|member| !member.is_lost());
-    members
-        .map(|member| Holder {
-            node: member.node(),
-            is_online: member.is_online(),
-            report: report(&member.internal.observed),
-        })
-        .collect()
+/// Returns the in-sync replicas that are not lost.
+fn holders(replicas: ReplicaSet<'_>) -> Vec<ReplicaView<'_>> {
+    replicas.members().filter(|member| !member.is_lost()).collect()
 }
 
 /// Sums the found blocks of all replicas, in sync or not, so that the return of one is no new finding.
@@ -338,10 +321,6 @@ fn found_by_all(replication: Option<&Replication>, level: FeatureLevel) -> Optio
     let replicas = &replication.filter(|_| !OldRule::FoundInSyncOnly.holds_at(level))?.replicas;
     let reports = replicas.iter().filter_map(|replica| report(&replica.internal.observed));
     Some(reports.map(|seen| seen.found).fold(0, u64::saturating_add))
-}
-
-fn is_faulted(state: &VolumeState) -> bool {
-    matches!(state, VolumeState::Faulted { .. })
 }
 
 /// Returns the integrity in the last report about a copy.

@@ -4,13 +4,14 @@
 //! wrap. The operator's key service does all work with the key store, and reports each step by a
 //! [`KeyChange`]. A key outlives its family until it is destroyed on explicit order.
 
+use crate::dataset::DatasetRef;
 use crate::ids::{Incarnation, NodeName, Revision, Timestamp, VolumeId};
 use crate::node::{Node, Problem};
 use crate::refusal::RefusalKind;
-use crate::replication::Replication;
+
 use crate::snapshot::Snapshot;
 use crate::state::State;
-use crate::trash::{Trashed, TrashedData};
+use crate::trash::Trashed;
 use crate::volume::{Lifecycle, Volume, VolumeObserved};
 use basalt_clock::planted;
 use basalt_desired::PoolHealth;
@@ -289,13 +290,8 @@ impl State {
 
     /// Volumes and snapshots with this key that are in use or released.
     pub(crate) fn users(&self, id: KeyId) -> impl Iterator<Item = KeyUser> {
-        self.family_ids(id).filter_map(|id| match self.volumes.get(&id) {
-            Some(volume) => (!volume.is_going()).then(|| volume_user(volume, volume.generation)),
-            None => {
-                let snapshot = self.snapshots.get(&id).filter(|snapshot| !snapshot.is_going())?;
-                Some(snapshot_user(snapshot, snapshot.generation))
-            }
-        })
+        let datasets = self.family_ids(id).filter_map(|id| self.dataset(id));
+        datasets.filter(|dataset| !dataset.is_going()).map(|dataset| user(dataset, dataset.generation))
     }
 
     /// Encrypted data that can come back from the trash, by key.
@@ -315,46 +311,25 @@ impl State {
     fn saved_user(&self, snapshot: &Snapshot) -> Option<(KeyId, KeyUser)> {
         let at = &snapshot.placement;
         let has_newest_wrap = self.nodes.get(&at.node).is_none_or(|node| node.is_lost(&at.pool));
-        Some((snapshot.key?, KeyUser { has_newest_wrap, ..snapshot_user(snapshot, 0) }))
+        Some((snapshot.key?, KeyUser { has_newest_wrap, ..user(snapshot.dataset(), 0) }))
     }
 
     /// Nodes give data in the trash no new wrap. It has the newest one if its last generation in service had
     /// that, and was confirmed.
     fn trashed_user(&self, entry: &Trashed) -> Option<(KeyId, KeyUser)> {
-        let last = entry.generation().saturating_sub(1);
-        let (id, mut user) = match &entry.data {
-            TrashedData::Volume(volume) => (volume.key?, volume_user(volume, last)),
-            TrashedData::Snapshot(snapshot) => (snapshot.key?, snapshot_user(snapshot, last)),
-        };
+        let dataset = entry.data.get();
+        let (id, mut user) = (dataset.key?, user(dataset, dataset.generation.saturating_sub(1)));
         user.has_newest_wrap &= entry.deleted > self.keys.get(&id)?.wrapped_at;
         Some((id, user))
     }
 }
 
-fn volume_user(volume: &Volume, generation: u64) -> KeyUser {
-    let has_newest_wrap = is_confirmed(volume.replication.as_ref(), volume.observed.as_ref(), generation);
-    KeyUser {
-        id: volume.id,
-        name: volume.name.to_string(),
-        is_snapshot: false,
-        is_deleted: false,
-        has_newest_wrap,
-    }
-}
-
-fn snapshot_user(snapshot: &Snapshot, generation: u64) -> KeyUser {
-    let has_newest_wrap = is_confirmed(snapshot.replication.as_ref(), snapshot.observed.as_ref(), generation);
-    let (id, name) = (snapshot.id, snapshot.name.to_string());
-    KeyUser { id, name, is_snapshot: true, is_deleted: false, has_newest_wrap }
-}
-
-/// Returns true if every replica exists and has this generation in effect. A new wrap raises the generation.
-fn is_confirmed(replication: Option<&Replication>, single: Option<&VolumeObserved>, generation: u64) -> bool {
-    let confirms = |observed: Option<&VolumeObserved>| {
-        observed.is_some_and(|seen| seen.generation >= generation && seen.size.0 > 0 && !seen.is_returning())
-    };
-    match replication {
-        Some(all) => all.replicas.iter().all(|replica| confirms(replica.internal.observed.as_ref())),
-        None => confirms(single),
-    }
+/// A user has the newest wrap if every replica exists and has this generation in effect, because a new wrap
+/// raises the generation.
+fn user(dataset: DatasetRef<'_>, generation: u64) -> KeyUser {
+    let confirms =
+        |seen: &VolumeObserved| seen.generation >= generation && seen.size.0 > 0 && !seen.is_returning();
+    let has_newest_wrap = dataset.replicas.all().all(|replica| replica.observed.is_some_and(confirms));
+    let (id, name) = (dataset.id, dataset.name.to_owned());
+    KeyUser { id, name, is_snapshot: dataset.is_snapshot(), is_deleted: false, has_newest_wrap }
 }

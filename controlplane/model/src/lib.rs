@@ -43,6 +43,7 @@ mod cache;
 mod compose;
 mod copy_size;
 mod cordon_review;
+mod dataset;
 mod defaults;
 mod desired;
 mod health;
@@ -55,6 +56,7 @@ mod provenance;
 mod recorded_claim;
 mod release_0_3;
 mod replica_count;
+mod replica_set;
 mod replica_view;
 mod revert;
 mod space_use;
@@ -82,6 +84,7 @@ pub use command::{
 };
 pub use compose::Composed;
 pub use cordon::{Cordon, CordonPhase, CordonRequest, CordonReview, DrainPolicy, Presence};
+pub use dataset::Dataset;
 pub use disks::{DiskSign, Evacuation, EvacuationStage, Replacement, ReplacementStage};
 pub use ids::{
     BootId, Bytes, ClusterId, DiskId, DiskPath, Epoch, HostId, HostNqn, Incarnation, InstanceId, InvalidName,
@@ -98,6 +101,7 @@ pub use node::{
 pub use placement::{Demand, NoFit, Placement, Selector};
 pub use recorded_claim::RecordedClaim;
 pub use refusal::{Refusal, RefusalKind};
+pub use replica_set::ReplicaSet;
 pub use replica_view::{ReplicaState, ReplicaView};
 pub use replication::{
     Drain, LinkKey, RepairPolicy, Replica, ReplicaInternal, ReplicaPolicy, ReplicaRefusal, Replication,
@@ -113,7 +117,7 @@ pub use socket::SocketObserved;
 pub use space::{CommittedSpace, OverProvisioning, Room};
 pub use space_use::SpaceUse;
 pub use state::{Change, Member, Outcome, State};
-pub use trash::{FormerSpec, Retention, Trash, TrashItem, TrashObserved, TrashRefusal, Trashed, TrashedData};
+pub use trash::{FormerSpec, Retention, Trash, TrashItem, TrashObserved, TrashRefusal, Trashed};
 pub use volume::{
     AllowedHosts, AnaState, Lifecycle, PathObserved, ReclaimPolicy, Tombstone, Volume, VolumeHealth,
     VolumeIdentity, VolumeObserved, VolumeSpec, VolumeState,

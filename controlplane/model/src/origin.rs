@@ -34,10 +34,7 @@ impl State {
     pub(crate) fn serves_clone(&self, origin: VolumeId, copy: &Replica) -> bool {
         let is_served = |clone: &Volume| match copy.role.is_member() {
             true => clone.placements().any(|at| *at == copy.placement),
-            false => {
-                let replica = clone.replication.as_ref().and_then(|all| all.at(&copy.placement));
-                replica.is_some_and(|replica| !replica.role.is_member())
-            }
+            false => clone.replicas().at(&copy.placement).is_some_and(|replica| !replica.in_sync),
         };
         !copy.is_lost() && self.clones_of(origin).any(is_served)
     }

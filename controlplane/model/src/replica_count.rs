@@ -81,8 +81,7 @@ impl State {
 
     /// Returns the higher count that a volume is due. After a recovery, its replicas are verified first.
     pub(crate) fn raised_replicas(&self, volume: &Volume) -> Option<u8> {
-        let is_verifying =
-            volume.replication.as_ref().is_some_and(|set| set.internal.stage == Stage::Verifying);
+        let is_verifying = volume.replicas().stage() == Stage::Verifying;
         let count =
             (volume.awaits_nodes() && !is_verifying).then(|| self.default_replicas(&volume.spec.selector))?;
         (count > volume.spec.replicas).then_some(count)

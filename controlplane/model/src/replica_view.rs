@@ -1,12 +1,12 @@
-//! Replicas of a volume as statuses and commands show them, in one form for unreplicated and replicated
-//! volumes.
+//! One replica in the form that unreplicated and replicated sets share, and what statuses and commands say
+//! about replicas.
 
 use crate::{
-    Drain, Lifecycle, Node, Placement, Problem, Replica, ReplicaId, ReplicaRole, Replication, SetVersion,
-    Snapshot, Volume, VolumeHealth, VolumeState,
+    Bytes, Drain, IntegrityReport, Lifecycle, Node, Placement, Problem, Replica, ReplicaId, ReplicaRole,
+    ReplicaSet, Replication, SetVersion, Snapshot, Volume, VolumeHealth, VolumeObserved, VolumeState,
 };
 
-/// One replica of a volume, for display.
+/// One replica of a [`ReplicaSet`](crate::ReplicaSet).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaView<'a> {
     /// Number within the volume.
@@ -25,6 +25,27 @@ pub struct ReplicaView<'a> {
     pub rebuild_percent: Option<u8>,
     /// Problem of the replica.
     pub message: Option<&'a str>,
+    /// True while its node has it in service, in sync or not.
+    pub(crate) is_online: bool,
+    /// True once its data was reported to exist.
+    pub(crate) provisioned: bool,
+    /// Last report of its node.
+    pub(crate) observed: Option<&'a VolumeObserved>,
+}
+
+impl<'a> ReplicaView<'a> {
+    pub(crate) fn is_lost(self) -> bool {
+        self.state == ReplicaState::Faulted
+    }
+
+    /// Returns the bytes that it maps in its pool; 0 without a report.
+    pub(crate) fn mapped(self) -> Bytes {
+        self.observed.and_then(|observed| observed.allocated).unwrap_or_default()
+    }
+
+    pub(crate) fn integrity(self) -> Option<&'a IntegrityReport> {
+        self.observed?.integrity.as_ref()
+    }
 }
 
 /// One word for the role and health of a replica.
@@ -73,11 +94,7 @@ impl Volume {
 
     /// Returns all replicas, ascending by id.
     pub fn replica_views(&self) -> impl Iterator<Item = ReplicaView<'_>> {
-        let replicas = self
-            .replication
-            .iter()
-            .flat_map(|set| set.replicas.iter().map(|replica| view(replica, set.target)));
-        replicas.chain(self.replication.is_none().then(|| single_copy(self)))
+        self.replicas().all()
     }
 }
 
@@ -154,12 +171,10 @@ impl Node {
             (docs/operate/disks.md)";
         let drained =
             |placement: &&Placement| placement.node == self.name && self.is_drained(&placement.pool);
-        let blocker = |placement: &Placement, set: Option<&Replication>, state: &VolumeState| {
-            outage(state)
-                .or_else(|| set.map_or_else(|| self.hindrance(&placement.pool), Replication::obstacle))
-        };
+        let blocker =
+            |replicas: ReplicaSet<'_>, state: &VolumeState| outage(state).or_else(|| replicas.obstacle(self));
         let of_volume = |volume: &Volume| match volume.placements().find(drained) {
-            Some(placement) => blocker(placement, volume.replication.as_ref(), &volume.state),
+            Some(_) => blocker(volume.replicas(), &volume.state),
             None => match &volume.state {
                 VolumeState::Degraded { message, .. } if self.lacks_successor(volume) => {
                     Some(message.clone())
@@ -171,7 +186,7 @@ impl Node {
             volumes.iter().filter_map(|volume| Some(format!("{}: {}", volume.name, of_volume(volume)?)));
         let snapshots = snapshots.iter().filter_map(|snapshot| {
             let placement = snapshot.placements().find(drained)?;
-            let why = blocker(placement, snapshot.replication.as_ref(), &snapshot.state);
+            let why = blocker(snapshot.replicas(), &snapshot.state);
             let why = snapshot.awaits_repair_from(placement).then(|| AWAITED.to_owned()).or(why)?;
             Some(format!("snapshot {}: {why}", snapshot.name))
         });
@@ -210,47 +225,30 @@ fn outage(state: &VolumeState) -> Option<String> {
     }
 }
 
-fn view(replica: &Replica, target: Option<ReplicaId>) -> ReplicaView<'_> {
-    let failure = replica.failure.as_ref();
-    let (state, message) = match (&replica.health, replica.role) {
-        (VolumeHealth::Creating, _) => (ReplicaState::Creating, None),
-        (VolumeHealth::Unavailable { message, .. }, _) => (ReplicaState::Unknown, Some(message)),
-        (VolumeHealth::Faulted { message, .. }, _) => (ReplicaState::Faulted, Some(message)),
-        (VolumeHealth::Online, ReplicaRole::InSync) => (ReplicaState::Online, failure),
-        (VolumeHealth::Online, ReplicaRole::Leaving) => (ReplicaState::Leaving, failure),
-        (VolumeHealth::Online, ReplicaRole::Rebuilding) => (ReplicaState::Rebuilding, failure),
-        (VolumeHealth::Online, ReplicaRole::OutOfSync) => (ReplicaState::OutOfSync, failure),
-    };
-    ReplicaView {
-        id: replica.id,
-        placement: &replica.placement,
-        state,
-        in_sync: replica.role.is_member(),
-        in_sync_until: replica.in_sync_until,
-        is_target: target == Some(replica.id),
-        rebuild_percent: replica.progress.filter(|_| state == ReplicaState::Rebuilding),
-        message: message.map(String::as_str),
-    }
-}
-
-fn single_copy(volume: &Volume) -> ReplicaView<'_> {
-    let (state, message) = match &volume.state {
-        VolumeState::Creating => (ReplicaState::Creating, None),
-        VolumeState::Unavailable { message, .. } => (ReplicaState::Unknown, Some(message.as_str())),
-        VolumeState::Faulted { message, .. } => (ReplicaState::Faulted, Some(message.as_str())),
-        VolumeState::Online
-        | VolumeState::Degraded { .. }
-        | VolumeState::Released
-        | VolumeState::Deleting => (ReplicaState::Online, None),
-    };
-    ReplicaView {
-        id: ReplicaId(1),
-        placement: &volume.placement,
-        state,
-        in_sync: true,
-        in_sync_until: None,
-        is_target: true,
-        rebuild_percent: None,
-        message,
+impl Replica {
+    pub(crate) fn view(&self, target: Option<ReplicaId>) -> ReplicaView<'_> {
+        let failure = self.failure.as_ref();
+        let (state, message) = match (&self.health, self.role) {
+            (VolumeHealth::Creating, _) => (ReplicaState::Creating, None),
+            (VolumeHealth::Unavailable { message, .. }, _) => (ReplicaState::Unknown, Some(message)),
+            (VolumeHealth::Faulted { message, .. }, _) => (ReplicaState::Faulted, Some(message)),
+            (VolumeHealth::Online, ReplicaRole::InSync) => (ReplicaState::Online, failure),
+            (VolumeHealth::Online, ReplicaRole::Leaving) => (ReplicaState::Leaving, failure),
+            (VolumeHealth::Online, ReplicaRole::Rebuilding) => (ReplicaState::Rebuilding, failure),
+            (VolumeHealth::Online, ReplicaRole::OutOfSync) => (ReplicaState::OutOfSync, failure),
+        };
+        ReplicaView {
+            id: self.id,
+            placement: &self.placement,
+            state,
+            in_sync: self.role.is_member(),
+            in_sync_until: self.in_sync_until,
+            is_target: target == Some(self.id),
+            rebuild_percent: self.progress.filter(|_| state == ReplicaState::Rebuilding),
+            message: message.map(String::as_str),
+            is_online: self.is_online(),
+            provisioned: self.internal.provisioned,
+            observed: self.internal.observed.as_ref(),
+        }
     }
 }

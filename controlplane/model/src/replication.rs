@@ -390,15 +390,6 @@ impl Replica {
     }
 }
 
-/// Pools with a replica of a volume or snapshot.
-pub(crate) fn placements<'a>(
-    placement: &'a Placement,
-    replication: Option<&'a Replication>,
-) -> impl Iterator<Item = &'a Placement> {
-    let replicas = replication.into_iter().flat_map(|replication| &replication.replicas);
-    replicas.map(|replica| &replica.placement).chain(replication.is_none().then_some(placement))
-}
-
 /// Rules for the replicas of one volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaPolicy {

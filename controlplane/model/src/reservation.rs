@@ -32,9 +32,7 @@ impl State {
     /// from a target that was replaced.
     pub fn lacks_reservation(&self, request: &KeepReservation) -> bool {
         let Some(volume) = self.volumes.get(&request.volume) else { return false };
-        let has_target = volume.replication.as_ref().is_none_or(|replication| replication.target.is_some());
-        let from_target =
-            has_target && volume.placement.node == request.node && volume.epoch == request.epoch;
+        let from_target = volume.replicas().target() == Some(&request.node) && volume.epoch == request.epoch;
         let kept = self.reservations.get(&request.volume).map_or((0, 0), |kept| (kept.life, kept.number));
         from_target
             && volume.lifecycle == Lifecycle::Active

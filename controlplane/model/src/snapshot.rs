@@ -7,9 +7,9 @@ use crate::ids::{
     Bytes, Epoch, NodeName, ObjectUid, Revision, SnapshotName, Timestamp, VolumeId, VolumeName,
 };
 use crate::import::Import;
-use crate::integrity::{self, Integrity, is_default};
+use crate::integrity::{Integrity, is_default};
 use crate::placement::{Demand, Placement};
-use crate::replication::{self, Replication};
+use crate::replication::Replication;
 use crate::space::CommittedSpace;
 use crate::volume::{Lifecycle, VolumeIdentity, VolumeObserved, VolumeState};
 use basalt_desired::VolumePolicy;
@@ -86,23 +86,15 @@ impl Snapshot {
         uid.is_some_and(|uid| uid.as_str() == Self::INTERNAL_OWNER)
     }
 
-    /// Returns the pools that hold a replica.
-    pub fn placements(&self) -> impl Iterator<Item = &Placement> {
-        replication::placements(&self.placement, self.replication.as_ref())
-    }
-
     /// Returns the nodes that can read it now, in a stable order. There are none until it is taken.
     pub fn live_holders(&self) -> Vec<&NodeName> {
-        match &self.replication {
-            _ if !self.is_usable() => Vec::new(),
-            Some(copies) => copies.online_members().map(|copy| copy.node()).collect(),
-            None => Vec::from_iter((self.state == VolumeState::Online).then_some(&self.placement.node)),
-        }
+        let online = self.replicas().members().filter(|holder| holder.is_online && self.is_usable());
+        online.map(|holder| &holder.placement.node).collect()
     }
 
     /// Returns the block size of its data in bytes; `None` if it is that of its pool.
     pub fn block_size(&self) -> Option<u32> {
-        self.replication.as_ref().and_then(|copies| copies.block_size).or_else(|| self.imported_block_size())
+        self.replicas().block_size().or_else(|| self.imported_block_size())
     }
 
     pub(crate) fn imported_block_size(&self) -> Option<u32> {
@@ -111,10 +103,7 @@ impl Snapshot {
 
     /// Returns true if this pool has a complete replica.
     pub(crate) fn is_held_in(&self, placement: &Placement) -> bool {
-        match &self.replication {
-            Some(copies) => copies.at(placement).is_some_and(|copy| copy.role.is_member() && !copy.is_lost()),
-            None => self.placement == *placement,
-        }
+        self.replicas().is_held_in(placement)
     }
 
     /// Space demand of each replica. A snapshot of a thin volume has none.
@@ -125,11 +114,7 @@ impl Snapshot {
     /// Returns the claim on each of its pools.
     pub fn claim(&self) -> CommittedSpace {
         // A pool also gives checksums to the origin of a clone that has them.
-        let has_them = |observed: &Option<VolumeObserved>| integrity::report(observed).is_some();
-        let is_reported = match &self.replication {
-            Some(copies) => copies.replicas.iter().any(|copy| has_them(&copy.internal.observed)),
-            None => has_them(&self.observed),
-        };
+        let is_reported = self.replicas().all().any(|replica| replica.integrity().is_some());
         let reserved = self.reserved();
         CommittedSpace {
             guaranteed: Bytes(self.footprint.0 + reserved.guaranteed.0),
@@ -137,16 +122,6 @@ impl Snapshot {
             checksummed: (self.policy.checksums || is_reported).into(),
             ..CommittedSpace::default()
         }
-    }
-
-    /// Returns true while it is being deleted.
-    pub fn is_going(&self) -> bool {
-        matches!(self.lifecycle, Lifecycle::Deleting(_))
-    }
-
-    /// Returns true if its node purged it before it could be brought back from the trash.
-    pub(crate) fn is_purged(&self) -> bool {
-        self.observed.as_ref().is_some_and(VolumeObserved::is_purged)
     }
 
     /// Returns true if volumes can be restored from it.

@@ -92,10 +92,9 @@ impl State {
 
     /// Returns the pools of a volume or snapshot, that of its `placement` first.
     fn pools_of(&self, id: VolumeId) -> Vec<&Placement> {
-        let volume = self.volumes.get(&id).map(|it| (&it.placement, Vec::from_iter(it.placements())));
-        let snapshot = || self.snapshots.get(&id).map(|it| (&it.placement, Vec::from_iter(it.placements())));
-        let Some((first, mut all)) = volume.or_else(snapshot) else { return Vec::new() };
-        all.sort_by_key(|placement| *placement != first);
+        let Some(dataset) = self.dataset(id) else { return Vec::new() };
+        let mut all = Vec::from_iter(dataset.replicas.placements());
+        all.sort_by_key(|placement| *placement != dataset.replicas.main().placement);
         all
     }
 }

@@ -7,7 +7,7 @@ use crate::ids::{
     Bytes, ClusterId, DiskId, Epoch, Incarnation, MemberId, NodeName, RequestId, Revision, SnapshotName,
     VolumeId, VolumeName,
 };
-use crate::index::Index;
+use crate::index::{Index, Listing};
 use crate::key::Key;
 use crate::node::Node;
 use crate::old_levels;
@@ -320,10 +320,8 @@ impl State {
     /// Returns the tombstones of a node: those of volumes, snapshots, the trash, abandoned pools and
     /// replicas, in this sequence.
     pub fn tombstones_on(&self, node: &NodeName) -> impl Iterator<Item = &Tombstone> {
-        let volumes = self.volumes_on(node).map(|volume| &volume.lifecycle);
-        let lifecycles = volumes.chain(self.snapshots_on(node).map(|snapshot| &snapshot.lifecycle));
         let forgotten = self.nodes.get(node).into_iter().flat_map(|node| &node.forgotten);
-        let going = lifecycles.filter_map(|lifecycle| match lifecycle {
+        let going = self.datasets_on(node).filter_map(|dataset| match dataset.lifecycle {
             Lifecycle::Deleting(tombstone) => Some(tombstone),
             Lifecycle::Active | Lifecycle::Released => None,
         });
@@ -355,22 +353,16 @@ impl State {
 
     /// Last report of a node about its replica of a volume or snapshot that is in use.
     pub fn last_report(&self, node: &NodeName, id: VolumeId) -> Option<&VolumeObserved> {
-        let volume = self.volumes.get(&id).map(|volume| (&volume.lifecycle, &volume.observed));
-        let snapshot = || self.snapshots.get(&id).map(|snapshot| (&snapshot.lifecycle, &snapshot.observed));
-        let (_, observed) =
-            volume.or_else(snapshot).filter(|(lifecycle, _)| **lifecycle == Lifecycle::Active)?;
-        match self.replication(id) {
-            Some(replication) => replication.on(node)?.internal.observed.as_ref(),
-            None => observed.as_ref(),
-        }
+        self.dataset(id)
+            .filter(|dataset| *dataset.lifecycle == Lifecycle::Active)?
+            .replicas
+            .on(node)?
+            .observed
     }
 
-    /// Replicas of a volume or snapshot.
+    /// Record of the mirror of a volume or snapshot, if it has one.
     pub(crate) fn replication(&self, id: VolumeId) -> Option<&Replication> {
-        match self.volumes.get(&id) {
-            Some(volume) => volume.replication.as_ref(),
-            None => self.snapshots.get(&id)?.replication.as_ref(),
-        }
+        self.dataset(id)?.replicas.mirror()
     }
 
     /// Returns true if a node has a replica of a volume or snapshot, or has yet to delete one.
@@ -441,12 +433,9 @@ impl State {
     /// Recomputes the derived fields.
     pub(crate) fn reindex(&mut self) {
         let mut index = Index::default();
-        for volume in self.volumes.values() {
-            index.add(volume);
-        }
-        for snapshot in self.snapshots.values() {
-            index.add_snapshot(snapshot);
-        }
+        let datasets =
+            self.volumes.values().map(Volume::dataset).chain(self.snapshots.values().map(Snapshot::dataset));
+        datasets.for_each(|dataset| index.note(dataset, Listing::Add));
         self.trash.reindex();
         index.expiry = self.requests.iter().map(|(id, record)| (record.revision, id.clone())).collect();
         self.index = index;

@@ -6,14 +6,14 @@
 //! so that no clock that jumps purges anything.
 
 use crate::command::FeatureLevel;
+use crate::dataset::Dataset;
 use crate::ids::{Bytes, NodeName, PoolName, Revision, RunningTime, Timestamp, VolumeId, VolumeName};
 use crate::index::edit;
 use crate::old_levels::OldRule;
 use crate::placement::Placement;
 use crate::refusal::RefusalKind;
-use crate::replication::{self, Replication};
-use crate::snapshot::Snapshot;
-use crate::volume::{Tombstone, Volume, VolumeObserved, VolumeSpec};
+use crate::replica_set::ReplicaSet;
+use crate::volume::{Tombstone, Volume, VolumeSpec};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -60,7 +60,7 @@ impl Default for Retention {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trashed {
     /// The whole record, with the generation of the deletion.
-    pub data: TrashedData,
+    pub data: Dataset,
     /// Time of the deletion; for display only.
     pub deleted_at: Timestamp,
     /// The revision of the deletion: its position in the purge queue.
@@ -78,16 +78,6 @@ pub struct Trashed {
     /// Tombstone that purges the data. Once it is set, the entry cannot be restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub purge: Option<Tombstone>,
-}
-
-/// Record of a deleted volume or snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum TrashedData {
-    /// A volume.
-    Volume(Box<Volume>),
-    /// A snapshot.
-    Snapshot(Box<Snapshot>),
 }
 
 /// Trash entry for display.
@@ -144,49 +134,37 @@ pub struct TrashObserved {
 impl Trashed {
     /// Permanent id.
     pub fn id(&self) -> VolumeId {
-        match &self.data {
-            TrashedData::Volume(volume) => volume.id,
-            TrashedData::Snapshot(snapshot) => snapshot.id,
-        }
+        self.data.get().id
     }
 
     /// The name that it had.
     pub fn name(&self) -> &str {
-        match &self.data {
-            TrashedData::Volume(volume) => volume.name.as_str(),
-            TrashedData::Snapshot(snapshot) => snapshot.name.as_str(),
-        }
+        self.data.get().name
     }
 
     /// Node and pool of its data.
     pub fn placement(&self) -> &Placement {
-        match &self.data {
-            TrashedData::Volume(volume) => &volume.placement,
-            TrashedData::Snapshot(snapshot) => &snapshot.placement,
-        }
+        self.replicas().main().placement
     }
 
     /// Replicas whose data is kept.
-    pub fn replication(&self) -> Option<&Replication> {
-        match &self.data {
-            TrashedData::Volume(volume) => volume.replication.as_ref(),
-            TrashedData::Snapshot(snapshot) => snapshot.replication.as_ref(),
-        }
+    pub fn replicas(&self) -> ReplicaSet<'_> {
+        self.data.get().replicas
     }
 
     /// Returns the pools that hold a replica.
     pub fn placements(&self) -> impl Iterator<Item = &Placement> {
-        replication::placements(self.placement(), self.replication())
+        self.replicas().placements()
     }
 
     /// Pool of the replica on one of its nodes.
     pub(crate) fn placement_on(&self, node: &NodeName) -> &Placement {
-        self.placements().find(|placement| placement.node == *node).unwrap_or(self.placement())
+        self.replicas().on(node).map_or(self.placement(), |replica| replica.placement)
     }
 
     /// Space that a purge would free on one of its nodes; `None` until that has reported the deletion.
     pub(crate) fn reclaimable_on(&self, node: &NodeName) -> Option<Bytes> {
-        if self.replication().is_some() { self.reported.get(node).copied() } else { self.reclaimable }
+        if self.replicas().mirror().is_some() { self.reported.get(node).copied() } else { self.reclaimable }
     }
 
     fn sum_reports(&mut self) {
@@ -196,33 +174,22 @@ impl Trashed {
 
     /// The generation of the deletion.
     pub fn generation(&self) -> u64 {
-        match &self.data {
-            TrashedData::Volume(volume) => volume.generation,
-            TrashedData::Snapshot(snapshot) => snapshot.generation,
-        }
+        self.data.get().generation
     }
 
     /// The size that hosts saw.
     pub fn size(&self) -> Bytes {
-        match &self.data {
-            TrashedData::Volume(volume) => volume.size,
-            TrashedData::Snapshot(snapshot) => snapshot.size,
-        }
+        self.data.get().size
     }
 
     /// Space on disks at the last report.
     pub(crate) fn allocated(&self) -> Bytes {
-        let observed = match &self.data {
-            TrashedData::Volume(volume) => volume.observed.as_ref(),
-            TrashedData::Snapshot(snapshot) => snapshot.observed.as_ref(),
-        };
-        let allocated = |observed: &VolumeObserved| observed.allocated;
-        observed.and_then(allocated).unwrap_or(self.size())
+        self.replicas().main().observed.and_then(|observed| observed.allocated).unwrap_or(self.size())
     }
 
     /// Returns false for a volume, and for the saved data of a deleted replica, which is its own source.
     fn is_deleted_snapshot(&self) -> bool {
-        matches!(&self.data, TrashedData::Snapshot(snapshot) if snapshot.source != snapshot.id)
+        matches!(&self.data, Dataset::Snapshot(snapshot) if snapshot.source != snapshot.id)
     }
 
     fn due(&self) -> RunningTime {
@@ -282,7 +249,7 @@ impl Trash {
 
     /// Returns the deleted volume of this id, as it was.
     pub fn volume(&self, id: VolumeId) -> Option<&Volume> {
-        let TrashedData::Volume(volume) = &self.entries.get(&id)?.data else { return None };
+        let Dataset::Volume(volume) = &self.entries.get(&id)?.data else { return None };
         Some(volume)
     }
 
@@ -302,8 +269,8 @@ impl Trash {
             id: entry.id(),
             name: entry.name().to_owned(),
             snapshot_of: match &entry.data {
-                TrashedData::Volume(_) => None,
-                TrashedData::Snapshot(snapshot) => Some(snapshot.volume.clone()),
+                Dataset::Volume(_) => None,
+                Dataset::Snapshot(snapshot) => Some(snapshot.volume.clone()),
             },
             size: entry.size(),
             placement: entry.placement().clone(),
@@ -312,15 +279,15 @@ impl Trash {
             reclaimable: entry.reclaimable,
             purging: entry.purge.is_some(),
             claim: match &entry.data {
-                TrashedData::Volume(volume) => self.owner_of(volume).last_claim().map(str::to_owned),
-                TrashedData::Snapshot(_) => None,
+                Dataset::Volume(volume) => self.owner_of(volume).last_claim().map(str::to_owned),
+                Dataset::Snapshot(_) => None,
             },
             former: match &entry.data {
-                TrashedData::Volume(volume) => {
+                Dataset::Volume(volume) => {
                     let VolumeSpec { replicas, thin, encrypted, .. } = volume.spec;
                     Some(FormerSpec { replicas, thin, encrypted })
                 }
-                TrashedData::Snapshot(_) => None,
+                Dataset::Snapshot(_) => None,
             },
         }
     }
@@ -328,7 +295,7 @@ impl Trash {
     /// Adds an entry with this retention time.
     pub(crate) fn put(
         &mut self,
-        data: TrashedData,
+        data: Dataset,
         deleted: Revision,
         deleted_at: Timestamp,
         retention: RunningTime,
@@ -370,30 +337,17 @@ impl Trash {
     /// Marks the link keys of all entries, so that each is replaced if its entry is restored.
     pub(crate) fn expire_link_keys(&mut self) {
         for entry in self.entries.values_mut() {
-            let replication = match &mut entry.data {
-                TrashedData::Volume(volume) => &mut volume.replication,
-                TrashedData::Snapshot(snapshot) => &mut snapshot.replication,
-            };
-            replication.iter_mut().for_each(|known| known.link_key_expired = true);
+            entry.data.get_mut().replicas.edit_mirror(|known| known.link_key_expired = true);
         }
     }
 
-    /// Forgets the replica of an entry on one node. Returns true if a member is left.
+    /// Forgets the replica of a mirrored entry on one node. Returns true if a member is left.
     pub(crate) fn forget_replica(&mut self, id: VolumeId, node: &NodeName) -> bool {
         let Some(entry) = self.entries.get_mut(&id) else { return false };
         entry.reported.remove(node);
         entry.sum_reports();
-        let (placement, Some(replication)) = (match &mut entry.data {
-            TrashedData::Volume(volume) => (&mut volume.placement, &mut volume.replication),
-            TrashedData::Snapshot(snapshot) => (&mut snapshot.placement, &mut snapshot.replication),
-        }) else {
-            return false;
-        };
         edit(&mut self.by_node, node, |ids| ids.remove(&id));
-        replication.remove(|replica| replica.node() == node);
-        let Some(member) = replication.members().next() else { return false };
-        placement.clone_from(&member.placement);
-        true
+        entry.data.get_mut().replicas.forget(node)
     }
 
     /// Records the tombstone that purges an entry.
@@ -408,7 +362,7 @@ impl Trash {
     pub(crate) fn observe(&mut self, id: VolumeId, node: &NodeName, reclaimable: Bytes) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.reclaimable = Some(reclaimable);
-            if entry.replication().is_some() {
+            if entry.replicas().mirror().is_some() {
                 entry.reported.insert(node.clone(), reclaimable);
                 entry.sum_reports();
             }

@@ -5,10 +5,10 @@ use crate::ids::{
     Bytes, ClusterId, Epoch, HostNqn, NodeName, ObjectUid, PoolName, Revision, Timestamp, VolumeId,
     VolumeName,
 };
-use crate::integrity::{self, Integrity};
+use crate::integrity::Integrity;
 use crate::node::Problem;
 use crate::placement::{Demand, Placement};
-use crate::replication::{self, Replication};
+use crate::replication::Replication;
 use crate::socket::SocketObserved;
 use crate::space::CommittedSpace;
 use basalt_desired::{IntegrityReport, ReplicaReport};
@@ -118,21 +118,6 @@ impl Volume {
         self.shortfall().filter(is_full).filter(|_| self.state.is_served())
     }
 
-    /// Returns true while it is being deleted.
-    pub fn is_going(&self) -> bool {
-        matches!(self.lifecycle, Lifecycle::Deleting(_))
-    }
-
-    /// Returns true if its node purged it before it could be brought back from the trash.
-    pub(crate) fn is_purged(&self) -> bool {
-        self.observed.as_ref().is_some_and(VolumeObserved::is_purged)
-    }
-
-    /// Returns the pools that hold a replica.
-    pub fn placements(&self) -> impl Iterator<Item = &Placement> {
-        replication::placements(&self.placement, self.replication.as_ref())
-    }
-
     /// Space demand of each replica. A snapshot of a thin volume has none.
     pub(crate) fn demand(&self) -> Demand {
         Demand { size: self.size, thin: self.spec.thin, checksums: self.spec.has_checksums() }
@@ -146,15 +131,12 @@ impl Volume {
     /// Returns the claim of the replica on this node. Sizes are multiples of every extent size, so all
     /// replicas have the same footprint.
     pub fn claim_on(&self, node: &NodeName) -> CommittedSpace {
-        let (provisioned, observed) = match self.replication.as_ref().and_then(|all| all.on(node)) {
-            Some(replica) => (replica.internal.provisioned, &replica.internal.observed),
-            None => (self.provisioned, &self.observed),
-        };
+        let replicas = self.replicas();
+        let replica = replicas.on(node).unwrap_or(replicas.main());
         let guaranteed = self.footprint;
         let promised = if self.spec.thin { self.size } else { Bytes(0) };
-        let reported = observed.as_ref().and_then(|observed| observed.allocated).unwrap_or_default();
-        let held = if provisioned { guaranteed } else { guaranteed.min(reported) };
-        let checksummed = (self.spec.has_checksums() || integrity::report(observed).is_some()).into();
+        let held = if replica.provisioned { guaranteed } else { guaranteed.min(replica.mapped()) };
+        let checksummed = (self.spec.has_checksums() || replica.integrity().is_some()).into();
         CommittedSpace { guaranteed, promised, held, checksummed, replicas: 1 }
     }
 }

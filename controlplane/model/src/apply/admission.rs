@@ -7,7 +7,7 @@ use crate::node::PoolObserved;
 use crate::old_levels::OldRule;
 use crate::placement::{Demand, Placement};
 use crate::refusal::{Field, Refusal, Rule};
-use crate::replication::Replication;
+use crate::replica_set::ReplicaSet;
 use crate::space::{CommittedSpace, Room};
 use crate::state::State;
 use basalt_desired::PoolHealth;
@@ -63,17 +63,16 @@ impl State {
         }
     }
 
-    /// Checks for room in the pool of each member that is in service, or in the `main` pool if there is none.
+    /// Checks for room in the pool of each member that is in service, or in the main pool if there is none.
     /// A stale replica does not block the change. A member in a read-only pool may stay in sync, so it needs
     /// the room too.
     pub(super) fn room_in_members(
         &self,
-        main: &Placement,
-        replication: Option<&Replication>,
+        replicas: ReplicaSet<'_>,
         mut room: impl FnMut(&Placement) -> Result<CommittedSpace, Refusal>,
     ) -> Result<CommittedSpace, Refusal> {
         let mut claim = None;
-        let all = replication.into_iter().flat_map(Replication::members).map(|member| &member.placement);
+        let all = replicas.members().map(|member| member.placement);
         for placement in all.filter(|placement| self.is_live(&placement.node)) {
             if self.usable(placement).is_ok() {
                 claim = Some(room(placement)?);
@@ -83,7 +82,7 @@ impl State {
                 return Err(lack);
             }
         }
-        claim.map_or_else(|| room(main), Ok)
+        claim.map_or_else(|| room(replicas.main().placement), Ok)
     }
 
     /// Last report about a read-only pool, and its room.

@@ -112,16 +112,10 @@ impl State {
         self.incarnation = incarnation;
         self.epoch_counter = 0;
         context.changed(Change::Cluster);
-        let ids: Vec<_> = self.volumes.keys().copied().collect();
+        let ids: Vec<_> = self.volumes.keys().chain(self.snapshots.keys()).copied().collect();
         for id in ids {
             let epoch = self.issue_epoch();
-            self.touch_volume(context, id, |volume| volume.epoch = epoch);
-            self.mark_unverified(context, id);
-        }
-        let ids: Vec<_> = self.snapshots.keys().copied().collect();
-        for id in ids {
-            let epoch = self.issue_epoch();
-            self.touch_snapshot(context, id, |snapshot| snapshot.epoch = epoch);
+            self.touch(context, id, |dataset| *dataset.epoch = epoch);
             self.mark_unverified(context, id);
         }
         let nodes: Vec<_> = self.nodes.keys().cloned().collect();

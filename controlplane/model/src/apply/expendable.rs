@@ -18,7 +18,7 @@ use crate::refusal::Refusal;
 use crate::snapshot::Snapshot;
 use crate::space::{CommittedSpace, Room};
 use crate::state::State;
-use crate::volume::{Lifecycle, Tombstone, VolumeObserved};
+use crate::volume::VolumeObserved;
 
 /// Bases that a command deletes for their space, once nothing can refuse it any more.
 #[derive(Default)]
@@ -87,17 +87,10 @@ impl State {
 
     /// Deletes an expendable snapshot permanently, in all its pools. Its claim ends at once.
     pub(super) fn expend(&mut self, context: &mut Context<'_>, id: VolumeId) {
-        let (true, Some(cluster)) = (self.expendable.remove(&id), self.cluster) else { return };
-        let Some(snapshot) = self.snapshots.get(&id).filter(|snapshot| !snapshot.is_going()) else { return };
-        if snapshot.replication.is_some() {
-            return self.delete_copies(context, id);
+        if self.expendable.remove(&id) && self.dataset(id).is_some_and(|snapshot| !snapshot.is_going()) {
+            self.destroy(context, id);
+            self.touch_snapshot(context, id, |snapshot| snapshot.footprint = Bytes(0));
         }
-        let (Placement { node, pool }, generation) = (snapshot.placement.clone(), snapshot.generation + 1);
-        context.desired(&node);
-        let lifecycle = Lifecycle::Deleting(Tombstone { cluster, volume: id, generation, node, pool });
-        self.touch_snapshot(context, id, |snapshot| {
-            (snapshot.generation, snapshot.lifecycle, snapshot.footprint) = (generation, lifecycle, Bytes(0));
-        });
     }
 
     pub(super) fn displace(&mut self, context: &mut Context<'_>, displaced: Displaced) {

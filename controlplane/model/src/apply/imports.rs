@@ -4,6 +4,7 @@ use super::Context;
 use super::expendable::Displaced;
 use super::volumes::SIZE_MAX;
 use crate::command::Receipt;
+use crate::dataset::Dataset;
 use crate::ids::{Bytes, VolumeId};
 use crate::import::{Import, ImportRefusal, ImportRequest, ImportSnapshot};
 use crate::key::{Key, KeyRefusal};
@@ -11,7 +12,7 @@ use crate::placement::{Demand, Placement};
 use crate::refusal::{Limited, Refusal};
 use crate::snapshot::Snapshot;
 use crate::space::CommittedSpace;
-use crate::state::{Change, State};
+use crate::state::State;
 use crate::volume::{Lifecycle, Volume, VolumeIdentity, VolumeState};
 use basalt_desired::VolumePolicy;
 use basalt_ids::KeyId;
@@ -67,11 +68,7 @@ impl State {
             created: context.revision,
             modified: context.revision,
         };
-        self.index.add_snapshot(&snapshot);
-        context.changed(Change::Snapshot(id));
-        self.snapshots.insert(id, snapshot);
-        self.refresh_snapshot(context, id);
-        self.mark_desired_changed(context, id);
+        self.insert(context, Dataset::Snapshot(Box::new(snapshot)));
         Ok(Receipt::Snapshot { id })
     }
 

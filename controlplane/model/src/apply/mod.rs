@@ -7,6 +7,7 @@ mod balance;
 mod claims;
 mod cluster;
 mod cordons;
+mod datasets;
 mod expendable;
 mod imports;
 mod integrity;

@@ -4,13 +4,13 @@
 
 use super::Context;
 use crate::attachment::Attachments;
+use crate::dataset::Dataset;
 use crate::ids::{Bytes, NodeName, VolumeId, VolumeName};
 use crate::old_levels::OldRule;
 use crate::provenance::{Facts, Role};
 use crate::revert::Reverts;
 use crate::snapshot::Snapshot;
 use crate::state::State;
-use crate::trash::TrashedData;
 use crate::volume::{Lifecycle, Volume};
 use basalt_clock::planted;
 use basalt_desired::NewerCopy;
@@ -88,15 +88,12 @@ impl State {
     fn revive(&mut self, context: &mut Context<'_>, id: VolumeId, copy: &NewerCopy) {
         let Some(entry) = self.trash.take(id) else { return };
         match entry.data {
-            TrashedData::Volume(volume) => {
-                self.put_back_volume(
-                    context,
-                    Volume { lifecycle: Lifecycle::Released, ..*volume },
-                    entry.deleted,
-                );
+            Dataset::Volume(volume) => {
+                let volume = Volume { lifecycle: Lifecycle::Released, ..*volume };
+                self.put_back(context, Dataset::Volume(Box::new(volume)), entry.deleted);
                 self.disown(context, id);
             }
-            TrashedData::Snapshot(snapshot) => {
+            Dataset::Snapshot(snapshot) => {
                 let name = copy.name.parse().unwrap_or_else(|_| snapshot.name.clone());
                 let facts = Facts::of(copy.provenance.as_ref());
                 let (lifecycle, uid) = match facts
@@ -105,11 +102,8 @@ impl State {
                     Some(facts) => (Lifecycle::Active, facts.uid),
                     None => (Lifecycle::Released, None),
                 };
-                self.put_back_snapshot(
-                    context,
-                    Snapshot { name, uid, lifecycle, ..*snapshot },
-                    entry.deleted,
-                );
+                let snapshot = Snapshot { name, uid, lifecycle, ..*snapshot };
+                self.put_back(context, Dataset::Snapshot(Box::new(snapshot)), entry.deleted);
             }
         }
     }

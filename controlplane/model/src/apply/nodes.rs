@@ -11,7 +11,7 @@ use crate::refusal::{Field, Limited, Refusal, Rule};
 use crate::replication::Drain;
 use crate::space::OverProvisioning;
 use crate::state::{Change, State};
-use crate::volume::{Lifecycle, VolumeHealth, VolumeObserved};
+use crate::volume::{VolumeHealth, VolumeObserved};
 use basalt_desired::{Cores, Transport};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -145,16 +145,8 @@ impl State {
                 node.binding = None;
             });
         }
-        let going = self.volumes_on(name).filter(|volume| matches!(volume.lifecycle, Lifecycle::Deleting(_)));
-        let ids: Vec<_> = going.map(|volume| volume.id).collect();
-        for id in ids {
-            self.remove_volume(context, id);
-        }
-        let going =
-            self.snapshots_on(name).filter(|snapshot| matches!(snapshot.lifecycle, Lifecycle::Deleting(_)));
-        let ids: Vec<_> = going.map(|snapshot| snapshot.id).collect();
-        for id in ids {
-            self.remove_snapshot(context, id);
+        for id in Vec::from_iter(self.datasets_on(name).filter(|it| it.is_going()).map(|it| it.id)) {
+            self.remove(context, id);
         }
         self.detach_from_lost(context, name);
         self.refresh_copies(context, name);
@@ -314,26 +306,21 @@ impl State {
 
     /// Returns a node's report about its replica of a volume or snapshot, if it has changed.
     fn volume_changes(&self, node: &NodeName, id: VolumeId, seen: &VolumeObserved) -> Option<VolumeObserved> {
-        if let Some(replication) = self.replication(id) {
-            let replica = replication.on(node)?;
-            let known = replica.internal.observed.as_ref();
-            // The report may be about an earlier replica on that node. A report without replica state
-            // predates the first mirror.
-            let is_ours = match &seen.replica {
-                Some(report) => report.id == replica.id,
-                None => known.is_some_and(|known| known.replica.is_none()),
-            };
-            let differs = |seen: &VolumeObserved| known != Some(seen);
-            return (is_ours && differs(seen))
-                .then(|| self.coarse(seen.clone(), known).after(known))?
-                .filter(differs);
-        }
-        let volume = self.volumes.get(&id).map(|volume| (&volume.placement, &volume.observed));
-        let snapshot = || self.snapshots.get(&id).map(|seen| (&seen.placement, &seen.observed));
-        let (placement, known) = volume.or_else(snapshot)?;
-        let seen = VolumeObserved { replica: None, ..seen.clone() };
-        let seen = self.coarse(seen, known.as_ref()).after(known.as_ref())?;
-        (placement.node == *node && known.as_ref() != Some(&seen)).then_some(seen)
+        let replicas = self.dataset(id)?.replicas;
+        let replica = replicas.on(node)?;
+        let known = replica.observed;
+        // The report may be about an earlier replica on that node. A report without replica state predates
+        // the first mirror.
+        let is_ours = match &seen.replica {
+            Some(report) => report.id == replica.id,
+            None => known.is_some_and(|known| known.replica.is_none()),
+        };
+        let differs = |seen: &VolumeObserved| known != Some(seen);
+        let seen = match replicas.mirror() {
+            Some(_) => (is_ours && differs(seen)).then(|| seen.clone())?,
+            None => VolumeObserved { replica: None, ..seen.clone() },
+        };
+        self.coarse(seen, known).after(known).filter(differs)
     }
 
     pub(super) fn set_liveness(
@@ -364,19 +351,15 @@ impl State {
     fn refresh_sockets(&mut self, context: &mut Context<'_>, name: &NodeName) {
         let ids: Vec<_> = self.sockets_on(name).collect();
         for id in ids {
-            self.refresh_volume(context, id);
+            self.refresh(context, id);
         }
     }
 
     /// Recomputes the states of the volumes and snapshots with a replica on a node.
     pub(super) fn refresh_copies(&mut self, context: &mut Context<'_>, name: &NodeName) {
-        let ids: Vec<_> = self.volumes_on(name).map(|volume| volume.id).collect();
+        let ids: Vec<_> = self.ids_on(name).collect();
         for id in ids {
-            self.refresh_volume(context, id);
-        }
-        let ids: Vec<_> = self.snapshots_on(name).map(|snapshot| snapshot.id).collect();
-        for id in ids {
-            self.refresh_snapshot(context, id);
+            self.refresh(context, id);
         }
     }
 

@@ -8,10 +8,10 @@ use crate::node::{DiskObserved, Node, NodeObserved, NodeSpec, PoolObserved, Pool
 use crate::old_levels::OldRule;
 use crate::placement::Placement;
 use crate::refusal::Refusal;
-use crate::snapshot::Snapshot;
+
 use crate::state::State;
 use crate::trash::Trashed;
-use crate::volume::{Tombstone, Volume};
+use crate::volume::Tombstone;
 use basalt_clock::planted;
 use basalt_desired::{DiskHealth, PoolHealth};
 
@@ -104,8 +104,7 @@ impl State {
             let node = tombstone.node.clone();
             self.touch_node(context, &node, |node| node.forgotten.push(tombstone));
         }
-        self.remove_volume(context, id);
-        self.remove_snapshot(context, id);
+        self.remove(context, id);
         self.remove_trash(context, id);
     }
 
@@ -145,10 +144,9 @@ impl State {
     /// deletion. No deletion waits for disks that were declared lost.
     pub(super) fn occupants<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = &'a PoolName> {
         let name = &node.name;
-        let volumes = self.volumes_on(name).flat_map(Volume::placements);
-        let snapshots = self.snapshots_on(name).flat_map(Snapshot::placements);
+        let in_use = self.datasets_on(name).flat_map(|dataset| dataset.replicas.placements());
         let trash = self.trash.on(name).filter(|entry| entry.reclaimable_on(name).is_none());
-        let all = volumes.chain(snapshots).chain(trash.flat_map(Trashed::placements));
+        let all = in_use.chain(trash.flat_map(Trashed::placements));
         let dropped =
             self.dropped_on(name).map(|tombstone| &tombstone.pool).filter(|pool| !node.is_lost(pool));
         all.filter(|placement| placement.node == *name).map(|placement| &placement.pool).chain(dropped)

@@ -9,15 +9,15 @@
 use super::Context;
 use super::nodes::check_immutable;
 use crate::command::Receipt;
+use crate::dataset::DatasetMut;
 use crate::ids::{NodeName, PoolName, VolumeId};
 use crate::node::Node;
-use crate::placement::Placement;
+
 use crate::refusal::Refusal;
-use crate::replication::Replication;
-use crate::snapshot::Snapshot;
+
 use crate::state::State;
-use crate::trash::{Trashed, TrashedData};
-use crate::volume::{Lifecycle, Volume, VolumeObserved};
+use crate::trash::Trashed;
+use crate::volume::{Lifecycle, VolumeObserved};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -74,14 +74,7 @@ impl State {
         self.hand_over_pools(context, rename);
         let ids: Vec<VolumeId> = self.ids_on(from).collect();
         for &id in &ids {
-            self.touch_volume(context, id, |volume| {
-                rename.volume(volume);
-                rename.forget_report(&mut volume.observed, volume.replication.as_mut());
-            });
-            self.touch_snapshot(context, id, |snapshot| {
-                rename.snapshot(snapshot);
-                rename.forget_report(&mut snapshot.observed, snapshot.replication.as_mut());
-            });
+            self.touch(context, id, |dataset| rename.dataset(dataset).map_or((), forget_report));
         }
         ids.into_iter().for_each(|id| self.mark_desired_changed(context, id));
         self.space.values_mut().for_each(|reports| rename.key(reports));
@@ -92,7 +85,7 @@ impl State {
         rename.key(&mut self.dropped);
         for copy in self.dropped.get_mut(to).into_iter().flat_map(BTreeMap::values_mut) {
             rename.name(&mut copy.tombstone.node);
-            copy.saved_as.iter_mut().for_each(|saved| rename.snapshot(saved));
+            copy.saved_as.iter_mut().for_each(|saved| rename.name(&mut saved.placement.node));
         }
         context.desired(from);
         context.desired(to);
@@ -163,43 +156,24 @@ impl Rename<'_> {
         }
     }
 
-    fn volume(self, volume: &mut Volume) {
-        self.data(&mut volume.placement, volume.replication.as_mut(), &mut volume.lifecycle);
-    }
-
-    fn snapshot(self, snapshot: &mut Snapshot) {
-        self.data(&mut snapshot.placement, snapshot.replication.as_mut(), &mut snapshot.lifecycle);
-    }
-
     fn trashed(self, entry: &mut Trashed) {
-        match &mut entry.data {
-            TrashedData::Volume(volume) => self.volume(volume),
-            TrashedData::Snapshot(snapshot) => self.snapshot(snapshot),
-        }
+        self.dataset(entry.data.get_mut());
         self.key(&mut entry.reported);
         entry.purge.iter_mut().for_each(|tombstone| self.name(&mut tombstone.node));
     }
 
-    fn data(self, placement: &mut Placement, replication: Option<&mut Replication>, life: &mut Lifecycle) {
-        self.name(&mut placement.node);
-        for replica in replication.into_iter().flat_map(|all| &mut all.replicas) {
-            self.name(&mut replica.placement.node);
-        }
-        if let Lifecycle::Deleting(tombstone) = life {
+    /// Returns the report about the replica that was renamed.
+    fn dataset(self, dataset: DatasetMut<'_>) -> Option<&mut Option<VolumeObserved>> {
+        if let Lifecycle::Deleting(tombstone) = dataset.lifecycle {
             self.name(&mut tombstone.node);
         }
+        dataset.replicas.rename_node(self.from, self.to)
     }
+}
 
-    /// Drops the former daemon's report about a renamed replica. It would show the replica as online before
-    /// the new daemon has opened it, and the scheduler could delete another replica for that.
-    fn forget_report(self, single: &mut Option<VolumeObserved>, replication: Option<&mut Replication>) {
-        // The record of a return from the trash is the control plane's own, and never says "online".
-        let forget = |report: &mut Option<VolumeObserved>| {
-            *report = report.take().filter(|seen| seen.is_returning() || seen.is_purged());
-        };
-        let Some(replication) = replication else { return forget(single) };
-        for replica in replication.replicas.iter_mut().filter(|replica| replica.node() == self.to) {
-            forget(&mut replica.internal.observed);
-        }
-    }
+/// Drops the former daemon's report about a renamed replica. It would show the replica as online before the
+/// new daemon has opened it, and the scheduler could delete another replica for that.
+fn forget_report(report: &mut Option<VolumeObserved>) {
+    // The record of a return from the trash is the control plane's own, and never says "online".
+    report.take_if(|seen| !seen.is_returning() && !seen.is_purged());
 }

@@ -3,6 +3,7 @@
 use super::Context;
 use super::expendable::Displaced;
 use crate::command::{CreateMirror, CreateVolume, Receipt};
+use crate::dataset::DatasetRef;
 use crate::ids::{NodeName, VolumeId, VolumeName};
 use crate::node::Problem;
 use crate::old_levels;
@@ -134,8 +135,8 @@ impl State {
         if observed.health == VolumeHealth::Online && !holders.is_empty() && holders.insert(copy) {
             self.touch_replicas(context, id, |copies| copies.commit(&holders));
         }
-        self.touch_snapshot(context, id, |snapshot| {
-            if let Some(copy) = snapshot.replication.as_mut().and_then(|copies| copies.get_mut(copy)) {
+        self.annotate(context, id, |copies| {
+            if let Some(copy) = copies.get_mut(copy) {
                 copy.internal.observed = Some(observed);
             }
         });
@@ -262,11 +263,9 @@ impl State {
     /// Deletes a replicated volume or snapshot permanently. Its tombstones outlive it, so that an absent node
     /// does not block the deletion.
     pub(super) fn delete_copies(&mut self, context: &mut Context<'_>, id: VolumeId) {
-        let volume = self.remove_volume(context, id).map(|volume| (volume.generation, volume.replication));
-        let snapshot =
-            self.remove_snapshot(context, id).map(|snapshot| (snapshot.generation, snapshot.replication));
-        let Some((generation, Some(replication))) = volume.or(snapshot) else { return };
-        for replica in &replication.replicas {
+        let Some(removed) = self.remove(context, id) else { return };
+        let DatasetRef { generation, replicas, .. } = removed.get();
+        for replica in replicas.mirror().iter().flat_map(|set| &set.replicas) {
             self.drop_copy(context, id, generation + 1, &replica.placement, None);
         }
     }
@@ -326,10 +325,8 @@ impl State {
 
     /// Raises the generation of a volume or snapshot, and returns the former one.
     pub(super) fn raise_generation(&mut self, context: &mut Context<'_>, id: VolumeId, by: u64) -> u64 {
-        let mut former = 0;
-        let mut raise = |generation: &mut u64| (former, *generation) = (*generation, *generation + by);
-        self.touch_volume(context, id, |volume| raise(&mut volume.generation));
-        self.touch_snapshot(context, id, |snapshot| raise(&mut snapshot.generation));
+        let former = self.dataset(id).map_or(0, |dataset| dataset.generation);
+        self.touch(context, id, |dataset| *dataset.generation += by);
         former
     }
 

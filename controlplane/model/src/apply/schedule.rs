@@ -124,10 +124,9 @@ impl State {
         &mut self,
         context: &mut Context<'_>,
         id: VolumeId,
-        change: impl Fn(&mut Replication),
+        change: impl FnOnce(&mut Replication),
     ) {
-        self.touch_volume(context, id, |volume| volume.replication.iter_mut().for_each(&change));
-        self.touch_snapshot(context, id, |snapshot| snapshot.replication.iter_mut().for_each(&change));
+        self.touch(context, id, |dataset| dataset.replicas.edit_mirror(change));
     }
 
     /// Returns true if a volume needs more replicas, or must move.

@@ -3,7 +3,7 @@
 use super::Context;
 use super::expendable::Displaced;
 use crate::command::{CreateSnapshot, Receipt};
-use crate::health;
+use crate::dataset::Dataset;
 use crate::ids::{NodeName, ObjectUid, SnapshotName, VolumeId};
 use crate::old_levels::OldRule;
 use crate::placement::{Demand, Placement};
@@ -11,8 +11,8 @@ use crate::refusal::{Limited, Refusal};
 use crate::replication::{Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::space::{CommittedSpace, Room};
-use crate::state::{Change, State};
-use crate::volume::{Lifecycle, Tombstone, Volume, VolumeHealth, VolumeObserved, VolumeState};
+use crate::state::State;
+use crate::volume::{Lifecycle, Volume, VolumeHealth, VolumeObserved, VolumeState};
 use basalt_desired::ReplicaRole;
 
 impl State {
@@ -43,7 +43,7 @@ impl State {
             return Err(Refusal::VolumeNotReady { volume: create.volume.clone() });
         }
         let mut displaced = Displaced::default();
-        let claim = self.room_in_members(&volume.placement, volume.replication.as_ref(), |pool| {
+        let claim = self.room_in_members(volume.replicas(), |pool| {
             self.room_for_snapshot(pool, volume.demand(), &mut displaced)
         })?;
         let (source, size, placement) = (volume.id, volume.size, volume.placement.clone());
@@ -73,13 +73,8 @@ impl State {
             modified: context.revision,
         };
         self.displace(context, displaced);
-        self.index.add_snapshot(&snapshot);
-        context.changed(Change::Snapshot(snapshot.id));
-        let id = snapshot.id;
-        self.snapshots.insert(id, snapshot);
-        self.refresh_snapshot(context, id);
-        self.mark_desired_changed(context, id);
-        Ok(Receipt::Snapshot { id })
+        self.insert(context, Dataset::Snapshot(Box::new(snapshot)));
+        Ok(Receipt::Snapshot { id: create.id })
     }
 
     /// Space that a snapshot takes from its pool. All of a thick volume may be overwritten after it, and
@@ -143,7 +138,6 @@ impl State {
         name: &SnapshotName,
         uid: Option<&ObjectUid>,
     ) -> Result<Receipt, Refusal> {
-        let cluster = self.cluster.ok_or(Refusal::NotBootstrapped)?;
         let snapshot = self.owned_snapshot(name, uid)?;
         let id = snapshot.id;
         if matches!(snapshot.lifecycle, Lifecycle::Deleting(_)) {
@@ -154,33 +148,13 @@ impl State {
         let is_internal = !OldRule::BackupSnapshotsInTrash.holds_at(self.level) && snapshot.is_internal();
         let retention = self.retention(Some(self.retention_of(&snapshot.volume, snapshot.source)))?;
         let retention = retention.filter(|_| snapshot.import.is_none() && !is_internal);
-        let worth_keeping = snapshot.taken_at.is_some() && !snapshot.is_purged();
-        let Placement { node, pool } = snapshot.placement.clone();
+
         let restoring = snapshot.placements().find_map(|placement| self.restoring(id, &placement.node));
         if let Some(volume) = restoring {
             let (snapshot, volume) = (name.clone(), volume.name.clone());
             return Err(Refusal::BeingRestored { snapshot, volume });
         }
-        if snapshot.replication.is_some() {
-            self.discard_replicas(context, id, retention);
-            return Ok(Receipt::Snapshot { id });
-        }
-        let lost = self.nodes.get(&node).is_some_and(|node| node.is_lost(&pool));
-        let generation = snapshot.generation + 1;
-        let tombstone = Tombstone { cluster, volume: id, generation, node: node.clone(), pool };
-        if lost {
-            self.forget(context, tombstone);
-            return Ok(Receipt::Snapshot { id });
-        }
-        if let Some(retention) = retention.filter(|_| worth_keeping) {
-            self.discard_snapshot(context, id, retention);
-            return Ok(Receipt::Snapshot { id });
-        }
-        context.desired(&node);
-        self.touch_snapshot(context, id, |snapshot| {
-            snapshot.generation = generation;
-            snapshot.lifecycle = Lifecycle::Deleting(tombstone);
-        });
+        self.discard(context, id, retention);
         Ok(Receipt::Snapshot { id })
     }
 
@@ -202,38 +176,6 @@ impl State {
         });
         self.note_provenance(context, id);
         Ok(Receipt::Snapshot { id })
-    }
-
-    /// Confirms that a node has carried out the tombstone of a snapshot; `None` if there is none of this id.
-    pub(super) fn confirm_snapshot_deleted(
-        &mut self,
-        context: &mut Context<'_>,
-        node: &NodeName,
-        id: VolumeId,
-        generation: u64,
-    ) -> Option<Receipt> {
-        let snapshot = self.snapshots.get(&id)?;
-        let Lifecycle::Deleting(tombstone) = &snapshot.lifecycle else { return None };
-        if tombstone.node != *node || tombstone.generation != generation {
-            return None;
-        }
-        self.remove_snapshot(context, id);
-        Some(Receipt::Snapshot { id })
-    }
-
-    /// Removes a snapshot whose data is gone, or that goes into the trash.
-    pub(super) fn remove_snapshot(&mut self, context: &mut Context<'_>, id: VolumeId) -> Option<Snapshot> {
-        self.snapshots.get(&id)?;
-        self.mark_desired_changed(context, id);
-        let snapshot = self.snapshots.remove(&id)?;
-        self.index.remove_snapshot(&snapshot);
-        self.expendable.remove(&id);
-        if self.space.remove(&id).is_some() {
-            self.note_space_changed(context, snapshot.source);
-        }
-        self.summarize_volume(context, snapshot.source);
-        context.changed(Change::SnapshotRemoved(id, snapshot.name.clone()));
-        Some(snapshot)
     }
 
     /// Returns the volume's snapshots that are not taken yet. The volume must stay until they are.
@@ -287,31 +229,6 @@ impl State {
         match snapshot.uid.as_ref() == uid {
             true => Ok(snapshot),
             false => Err(Refusal::NameTaken { name: name.to_string() }),
-        }
-    }
-
-    /// Changes a snapshot and everything that is derived from it.
-    pub(super) fn touch_snapshot(
-        &mut self,
-        context: &mut Context<'_>,
-        id: VolumeId,
-        change: impl FnOnce(&mut Snapshot),
-    ) {
-        let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
-        self.index.remove_snapshot(snapshot);
-        change(snapshot);
-        snapshot.modified = context.revision;
-        self.index.add_snapshot(snapshot);
-        context.changed(Change::Snapshot(id));
-        self.refresh_snapshot(context, id);
-    }
-
-    /// Recomputes a snapshot's state.
-    pub(super) fn refresh_snapshot(&mut self, context: &mut Context<'_>, id: VolumeId) {
-        let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
-        if health::refresh_snapshot(snapshot, &self.nodes) {
-            snapshot.modified = context.revision;
-            context.changed(Change::Snapshot(id));
         }
     }
 

@@ -2,19 +2,20 @@
 
 use super::Context;
 use super::expendable::Displaced;
-use crate::attachment::Attachments;
+use crate::dataset::{Dataset, DatasetRef};
+
 use crate::command::{CreateSnapshot, CreateVolume, Receipt};
 use crate::ids::{Bytes, NodeName, Revision, RunningTime, VolumeId};
 use crate::node::PoolObserved;
 use crate::old_levels::OldRule;
 use crate::placement::{Demand, Placement};
 use crate::refusal::{Limited, Refusal};
-use crate::replication::{Replica, Replication};
-use crate::revert::Reverts;
+use crate::replication::{Replica, Stage};
+
 use crate::snapshot::Snapshot;
 use crate::space::{self, CommittedSpace, Room};
 use crate::state::{Change, State};
-use crate::trash::{Retention, TrashObserved, TrashRefusal, Trashed, TrashedData};
+use crate::trash::{Retention, TrashObserved, TrashRefusal, Trashed};
 use crate::volume::{Lifecycle, Tombstone, Volume, VolumeObserved, VolumeSpec};
 use std::collections::BTreeMap;
 
@@ -29,54 +30,53 @@ impl State {
         Ok(Some(retention).filter(|retention| retention.0 > 0))
     }
 
-    /// Deletes a replicated volume or snapshot. Its existing replicas go to the trash if there is a retention
-    /// time and one of them is a member.
-    pub(super) fn discard_replicas(
-        &mut self,
-        context: &mut Context<'_>,
-        id: VolumeId,
-        kept_for: Option<RunningTime>,
-    ) {
+    /// Deletes a volume or snapshot. With a retention time, its replicas that exist go to the trash, provided
+    /// that they hold its data.
+    pub(super) fn discard(&mut self, context: &mut Context<'_>, id: VolumeId, kept_for: Option<RunningTime>) {
+        let (Some(cluster), Some(dataset)) = (self.cluster, self.dataset(id)) else { return };
+        let replicas = dataset.replicas;
         let exists = |replica: &Replica| replica.internal.provisioned && !replica.is_lost();
-        let whole = self.replication(id).is_some_and(|replication| replication.members().any(exists));
-        let Some(kept_for) = kept_for.filter(|_| whole) else { return self.delete_copies(context, id) };
-        self.touch_replicas(context, id, |replication| replication.retarget(None));
-        self.remove_replicas(context, id, |replica| !exists(replica));
-        self.discard_volume(context, id, kept_for);
-        self.discard_snapshot(context, id, kept_for);
-    }
-
-    /// Puts a volume that is in service into the trash.
-    pub(super) fn discard_volume(&mut self, context: &mut Context<'_>, id: VolumeId, kept_for: RunningTime) {
-        if let Some(mut volume) = self.remove_volume(context, id) {
-            volume.generation += 1;
-            self.discard(context, TrashedData::Volume(Box::new(volume)), kept_for);
+        let has_data = match replicas.mirror() {
+            Some(set) => replicas.stage() != Stage::Forming && set.members().any(exists),
+            None if replicas.is_lost(self.nodes.get(&replicas.main().placement.node)) => {
+                return self.forget(context, dataset.tombstone(cluster));
+            }
+            None => dataset.has_data(),
+        };
+        let Some(kept_for) = kept_for.filter(|_| has_data) else { return self.destroy(context, id) };
+        if replicas.mirror().is_some() {
+            self.touch_replicas(context, id, |replication| replication.retarget(None));
+            self.remove_replicas(context, id, |replica| !exists(replica));
+        }
+        if let Some(data) = self.remove(context, id) {
+            self.put_in_trash(context, data, kept_for);
         }
     }
 
-    /// Puts a snapshot that was taken into the trash.
-    pub(super) fn discard_snapshot(
-        &mut self,
-        context: &mut Context<'_>,
-        id: VolumeId,
-        kept_for: RunningTime,
-    ) {
-        if let Some(mut snapshot) = self.remove_snapshot(context, id) {
-            snapshot.generation += 1;
-            self.discard(context, TrashedData::Snapshot(Box::new(snapshot)), kept_for);
+    /// Deletes a volume or snapshot permanently. Without a mirror, its record stays until its node confirms.
+    pub(super) fn destroy(&mut self, context: &mut Context<'_>, id: VolumeId) {
+        let (Some(cluster), Some(dataset)) = (self.cluster, self.dataset(id)) else { return };
+        if dataset.replicas.mirror().is_some() {
+            return self.delete_copies(context, id);
         }
+        let tombstone = dataset.tombstone(cluster);
+        context.desired(&tombstone.node);
+        self.touch(context, id, |dataset| {
+            *dataset.generation = tombstone.generation;
+            *dataset.lifecycle = Lifecycle::Deleting(tombstone);
+        });
     }
 
     /// Moves the snapshot of a deleted replica to the trash. The snapshot is its own source, so that it does
     /// not follow the volume's replicas when it is restored.
     pub(super) fn discard_saved(&mut self, context: &mut Context<'_>, saved: Snapshot) {
-        let (source, generation, taken_at) = (saved.id, saved.generation + 1, Some(saved.created_at));
         let kept_for = self.retention_of(&saved.volume, saved.source);
-        let snapshot = Snapshot { source, generation, taken_at, ..saved };
-        self.discard(context, TrashedData::Snapshot(Box::new(snapshot)), kept_for);
+        let snapshot = Snapshot { source: saved.id, taken_at: Some(saved.created_at), ..saved };
+        self.put_in_trash(context, Dataset::Snapshot(Box::new(snapshot)), kept_for);
     }
 
-    fn discard(&mut self, context: &mut Context<'_>, data: TrashedData, kept_for: RunningTime) {
+    fn put_in_trash(&mut self, context: &mut Context<'_>, mut data: Dataset, kept_for: RunningTime) {
+        *data.get_mut().generation += 1;
         self.trash.put(data, context.revision, context.command.issued_at, kept_for);
         if let Some(oldest) = self.trash.surplus(self.level) {
             self.purge(context, oldest);
@@ -131,7 +131,7 @@ impl State {
         // The tombstone has the generation of the deletion. Data that was restored since has a higher one,
         // even if a recovered cluster does not remember that.
         let (Placement { node, pool }, generation) = (entry.placement().clone(), entry.generation());
-        if entry.replication().is_some() {
+        if entry.replicas().mirror().is_some() {
             let entry = self.trash.take(id);
             for placement in entry.iter().flat_map(Trashed::placements) {
                 self.drop_copy(context, id, generation, placement, None);
@@ -167,7 +167,7 @@ impl State {
 
     /// Forgets the replica of an entry on one node. Stale replicas go with the last member.
     fn lose_trash(&mut self, context: &mut Context<'_>, id: VolumeId, node: &NodeName) {
-        if self.trash.entries().get(&id).and_then(Trashed::replication).is_none() {
+        if self.trash.entries().get(&id).and_then(|entry| entry.replicas().mirror()).is_none() {
             return self.remove_trash(context, id);
         }
         context.desired(node);
@@ -181,8 +181,11 @@ impl State {
     pub(super) fn abandon_trashed_replicas(&mut self, context: &mut Context<'_>, name: &NodeName) {
         let Some(node) = self.nodes.get(name) else { return };
         let lost = |entry: &Trashed| {
-            let replica =
-                entry.replication()?.on(name).filter(|replica| node.is_lost(&replica.placement.pool))?;
+            let replica = entry
+                .replicas()
+                .mirror()?
+                .on(name)
+                .filter(|replica| node.is_lost(&replica.placement.pool))?;
             Some((entry.id(), entry.generation(), replica.placement.clone(), replica.id))
         };
         for (id, generation, placement, replica) in self.trash.on(name).filter_map(lost).collect::<Vec<_>>() {
@@ -243,7 +246,7 @@ impl State {
         create: &CreateVolume,
     ) -> Result<Receipt, Refusal> {
         let entry = self.recoverable(create.id)?;
-        let TrashedData::Volume(volume) = &entry.data else {
+        let Dataset::Volume(volume) = &entry.data else {
             return Err(Refusal::Trash(TrashRefusal::IsSnapshot { id: create.id }));
         };
         self.check_volume_limit()?;
@@ -257,35 +260,9 @@ impl State {
         self.trash.take(create.id);
         self.reset_reservation(create.id, volume.generation + 1);
         let (name, uid, lifecycle) = (create.name.clone(), create.uid.clone(), Lifecycle::Active);
-        self.put_back_volume(context, Volume { name, uid, lifecycle, spec, footprint, ..volume }, deleted);
+        let volume = Volume { name, uid, lifecycle, spec, footprint, ..volume };
+        self.put_back(context, Dataset::Volume(Box::new(volume)), deleted);
         Ok(Receipt::Volume { id: create.id })
-    }
-
-    /// Puts a volume into service that was deleted at this revision, and has left the trash. It gets at least
-    /// the size of its specification.
-    pub(super) fn put_back_volume(&mut self, context: &mut Context<'_>, volume: Volume, deleted: Revision) {
-        let (id, generation) = (volume.id, volume.generation + 1);
-        let volume = Volume {
-            size: size_to_return(&volume.spec, &volume),
-            epoch: self.issue_epoch(),
-            replication: volume.replication.map(|replicas| all_returning(replicas, volume.generation)),
-            observed: Some(returning(volume.observed, volume.generation, volume.size)),
-            generation,
-            modified: context.revision,
-            attachments: Attachments { version: 0, secrets: Default::default(), ..volume.attachments },
-            blank: false,
-            claim_record: None,
-            reverts: volume.reverts.map(|reverts| Reverts { kept: None, ..reverts }),
-            integrity: None,
-            ..volume
-        };
-        basalt_clock::mark!("volume-brought-back");
-        context.changed(Change::Volume(volume.id));
-        self.index.add(&volume);
-        self.volumes.insert(volume.id, volume);
-        self.refresh_volume(context, id);
-        self.share_policy(context, id, None);
-        self.send_restored(context, id, deleted);
     }
 
     /// Restores a snapshot from the trash.
@@ -295,7 +272,7 @@ impl State {
         create: &CreateSnapshot,
     ) -> Result<Receipt, Refusal> {
         let entry = self.recoverable(create.id)?;
-        let TrashedData::Snapshot(snapshot) = &entry.data else {
+        let Dataset::Snapshot(snapshot) = &entry.data else {
             return Err(Refusal::Trash(TrashRefusal::IsVolume { id: create.id }));
         };
         if self.snapshots.len() >= Self::MAX_SNAPSHOTS {
@@ -313,39 +290,36 @@ impl State {
         self.displace(context, displaced);
         self.trash.take(create.id);
         let (name, uid, lifecycle) = (create.name.clone(), create.uid.clone(), Lifecycle::Active);
-        self.put_back_snapshot(context, Snapshot { name, uid, lifecycle, ..snapshot }, deleted);
+        let snapshot = Snapshot { name, uid, lifecycle, ..snapshot };
+        self.put_back(context, Dataset::Snapshot(Box::new(snapshot)), deleted);
         Ok(Receipt::Snapshot { id: create.id })
     }
 
-    /// Puts a snapshot into service that was deleted at this revision, and has left the trash.
-    pub(super) fn put_back_snapshot(
-        &mut self,
-        context: &mut Context<'_>,
-        snapshot: Snapshot,
-        deleted: Revision,
-    ) {
-        let snapshot = Snapshot {
-            epoch: self.issue_epoch(),
-            replication: snapshot.replication.map(|copies| all_returning(copies, snapshot.generation)),
-            observed: Some(returning(snapshot.observed, snapshot.generation, snapshot.size)),
-            generation: snapshot.generation + 1,
-            integrity: None,
-            modified: context.revision,
-            ..snapshot
+    /// Puts a volume or snapshot into service that was deleted at this revision, and has left the trash. A
+    /// volume gets at least the size of its specification.
+    pub(super) fn put_back(&mut self, context: &mut Context<'_>, mut data: Dataset, deleted: Revision) {
+        let DatasetRef { id, size, generation, .. } = data.get();
+        let common = data.get_mut();
+        (*common.epoch, *common.generation) = (self.issue_epoch(), generation + 1);
+        common.replicas.replace_reports(size, |last, size| returning(last, generation, size));
+        let volume = match &mut data {
+            Dataset::Volume(volume) => {
+                basalt_clock::mark!("volume-brought-back");
+                volume.size = size_to_return(&volume.spec, volume);
+                volume.attachments.version = 0;
+                volume.attachments.secrets.clear();
+                volume.reverts.iter_mut().for_each(|reverts| reverts.kept = None);
+                (volume.blank, volume.claim_record, volume.integrity) = (false, None, None);
+                id
+            }
+            Dataset::Snapshot(snapshot) => {
+                snapshot.integrity = None;
+                snapshot.source
+            }
         };
-        context.changed(Change::Snapshot(snapshot.id));
-        self.index.add_snapshot(&snapshot);
-        let (id, source) = (snapshot.id, snapshot.source);
-        self.snapshots.insert(snapshot.id, snapshot);
-        self.share_policy(context, source, None);
-        self.refresh_snapshot(context, id);
-        self.send_restored(context, id, deleted);
-    }
-
-    /// Sends restored data to its nodes. If the control plane was recovered since the deletion, the lost
-    /// state may have restored it before, so its in-sync set is verified.
-    fn send_restored(&mut self, context: &mut Context<'_>, id: VolumeId, deleted: Revision) {
-        self.mark_desired_changed(context, id);
+        self.insert(context, data);
+        self.share_policy(context, volume, None);
+        // A control plane that was lost since the deletion may have restored the data before.
         if context.is_recovered_since(deleted) {
             self.mark_unverified(context, id);
         }
@@ -363,7 +337,7 @@ impl State {
     /// Footprint of each replica of an entry that is being restored.
     fn room_to_return(&self, entry: &Trashed, demand: Demand) -> Result<(Bytes, Displaced), Refusal> {
         let mut displaced = Displaced::default();
-        let claim = self.room_in_members(entry.placement(), entry.replication(), |placement| {
+        let claim = self.room_in_members(entry.replicas(), |placement| {
             self.admit(placement, &mut displaced, |observed, room| {
                 self.room_to_return_to(placement, (observed, room), entry, demand)
             })
@@ -389,7 +363,7 @@ impl State {
         let after = PoolObserved { used: Bytes(observed.used.0.saturating_add(back.0)), ..observed.clone() };
         // The data that a snapshot shares with its volume is held by that volume already.
         let is_snapshot =
-            !OldRule::RoughRoom.holds_at(self.level) && matches!(entry.data, TrashedData::Snapshot(_));
+            !OldRule::RoughRoom.holds_at(self.level) && matches!(entry.data, Dataset::Snapshot(_));
         let (mut claims, held) = (room.claim, if is_snapshot { back } else { entry.allocated() });
         claims.add(CommittedSpace { held: claim.guaranteed.min(held), ..claim });
         let missing = Room::new(&after, room.over(), claims).missing();
@@ -423,14 +397,6 @@ fn returning(last: Option<VolumeObserved>, generation: u64, size: Bytes) -> Volu
         rdma_paths: Vec::new(),
         portals: Vec::new(),
     }
-}
-
-fn all_returning(mut replication: Replication, generation: u64) -> Replication {
-    for replica in &mut replication.replicas {
-        let size = replica.size();
-        replica.internal.observed = Some(returning(replica.internal.observed.take(), generation, size));
-    }
-    replication
 }
 
 fn check_retention(retention: RunningTime) -> Result<(), Refusal> {

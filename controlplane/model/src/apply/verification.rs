@@ -4,14 +4,14 @@
 //! person chooses a replica.
 
 use super::Context;
+use crate::dataset::DatasetRef;
 use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
 use crate::index::edit;
 use crate::old_levels::{self, OldRule};
 use crate::placement::Placement;
 use crate::replication::{LinkKey, Replica, ReplicaInternal, Replication, Stage};
-use crate::snapshot::Snapshot;
 use crate::state::{Dropped, State};
-use crate::volume::{Lifecycle, Volume};
+
 use basalt_clock::{mark, planted};
 use basalt_desired::{HostAccess, ReplicaRole, UnlistedReplica};
 use basalt_ids::ReplicaId;
@@ -27,8 +27,7 @@ impl State {
     pub(super) fn mark_unverified(&mut self, context: &mut Context<'_>, id: VolumeId) {
         if self.replication(id).is_none() {
             // An only copy has no set, but its node may have seen later generations too.
-            let is_going = self.volumes.get(&id).is_some_and(Volume::is_going)
-                || self.snapshots.get(&id).is_some_and(Snapshot::is_going);
+            let is_going = self.dataset(id).is_some_and(DatasetRef::is_going);
             if !OldRule::NoNewerDisks.holds_at(self.level)
                 && !is_going
                 && !planted!("mixed-generation-stays-old")
@@ -52,8 +51,7 @@ impl State {
 
     /// Returns a replica that a node has reported and the state does not list, if it can be handled now.
     pub(crate) fn unlisted(&self, id: VolumeId, node: &NodeName) -> Option<(Placement, &UnlistedReplica)> {
-        let volume =
-            self.volumes.get(&id).filter(|volume| !matches!(volume.lifecycle, Lifecycle::Deleting(_)))?;
+        let volume = self.volumes.get(&id).filter(|volume| !volume.is_going())?;
         let found = self.nodes.get(node)?.observed.unlisted.get(&id)?;
         let placement = Placement { node: node.clone(), pool: PoolName::new(&found.pool).ok()? };
         // A tombstone from after the last recovery deletes any replica that the node has.

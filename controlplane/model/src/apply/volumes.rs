@@ -5,16 +5,16 @@ use super::attachments::{check_detached, check_not_allowed};
 use super::expendable::Displaced;
 use crate::attachment::Attachments;
 use crate::command::{CreateVolume, FeatureLevel, Receipt, VolumeChange};
-use crate::health;
+use crate::dataset::{Dataset, DatasetRef};
 use crate::ids::{Bytes, NodeName, ObjectUid, RunningTime, VolumeId, VolumeName};
 use crate::old_levels::{self, OldRule};
 use crate::placement::{Demand, Placement, Selector};
 use crate::refusal::{Field, Limited, Refusal, Rule};
-use crate::replication::{ReplicaRefusal, Replication, Stage};
-use crate::state::{Change, State};
+use crate::replication::{ReplicaRefusal, Replication};
+use crate::state::State;
 use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeSpec, VolumeState};
 use basalt_desired::LimitsError;
-use std::collections::BTreeSet;
+
 use std::ops::RangeInclusive;
 
 /// Maximum size of a volume.
@@ -89,15 +89,10 @@ impl State {
             modified: context.revision,
             sockets: Default::default(),
         };
-        self.index.add(&volume);
+        self.insert(context, Dataset::Volume(Box::new(volume)));
         key.into_iter().for_each(|key| self.add_key(context, key, None));
         self.end_import_reservation(context, create.restored_from);
-        context.changed(Change::Volume(volume.id));
-        let receipt = Receipt::of(&volume);
-        self.volumes.insert(volume.id, volume);
-        self.refresh_volume(context, create.id);
-        self.mark_desired_changed(context, create.id);
-        Ok(receipt)
+        Ok(Receipt::Volume { id: create.id })
     }
 
     pub(super) fn check_volume_limit(&self) -> Result<(), Refusal> {
@@ -111,9 +106,7 @@ impl State {
 
     /// Returns true if an id is in use; each is used once.
     pub(super) fn is_taken(&self, id: VolumeId) -> bool {
-        self.volumes.contains_key(&id)
-            || self.snapshots.contains_key(&id)
-            || self.trash.entries().contains_key(&id)
+        self.dataset(id).is_some() || self.trash.entries().contains_key(&id)
     }
 
     /// Size and footprint of a volume under a new specification, if there is room. A volume never shrinks.
@@ -129,7 +122,7 @@ impl State {
             return Err(Refusal::BeingSnapshotted { volume, snapshot });
         }
         let (demand, mut displaced) = (Demand::of(spec, size), Displaced::default());
-        let claim = self.room_in_members(&volume.placement, volume.replication.as_ref(), |pool| {
+        let claim = self.room_in_members(volume.replicas(), |pool| {
             self.make_room(pool, demand, volume.claim(), &mut displaced)
         })?;
         Ok((size, claim.guaranteed, displaced))
@@ -223,14 +216,10 @@ impl State {
 
     /// Refusal for an id that cannot be adopted.
     pub(super) fn nothing_to_adopt(&self, id: VolumeId) -> Refusal {
-        let volume = self.volumes.get(&id).filter(|volume| volume.lifecycle == Lifecycle::Active);
-        let snapshot = self.snapshots.get(&id).filter(|snapshot| snapshot.lifecycle == Lifecycle::Active);
-        let present = match (volume, snapshot) {
-            (Some(volume), _) => format!("volume {}", volume.name),
-            (None, Some(snapshot)) => format!("snapshot {}", snapshot.name),
-            (None, None) => return Refusal::NothingToAdopt { id },
-        };
-        Refusal::NotPutAside { id, present }
+        match self.dataset(id).filter(|dataset| *dataset.lifecycle == Lifecycle::Active) {
+            Some(dataset) => Refusal::NotPutAside { id, present: dataset.title() },
+            None => Refusal::NothingToAdopt { id },
+        }
     }
 
     pub(super) fn update_volume(
@@ -304,10 +293,7 @@ impl State {
             return Ok(Receipt::Volume { id });
         }
         check_detached(volume)?;
-        let worth_keeping = volume.provisioned && !volume.is_purged();
-        let Placement { node, pool } = volume.placement.clone();
-        let lost = self.nodes.get(&node).is_some_and(|node| node.is_lost(&pool));
-        let lost = volume.replication.as_ref().map_or(lost, Replication::is_lost);
+        let lost = volume.replicas().is_lost(self.nodes.get(&volume.placement.node));
         // A released snapshot that was never taken cannot be taken once the volume's data is lost.
         let never = match lost && !OldRule::UntakenSnapshotsBlock.holds_at(self.level) {
             true => self.released_untaken(volume),
@@ -319,30 +305,16 @@ impl State {
             let (volume, snapshot) = (volume.name.clone(), snapshot.name.clone());
             return Err(Refusal::BeingSnapshotted { volume, snapshot });
         }
-        if let Some(replication) = &volume.replication {
-            let retention = retention.filter(|_| replication.internal.stage != Stage::Forming);
-            never.into_iter().for_each(|(snapshot, _)| self.delete_copies(context, snapshot));
-            self.discard_replicas(context, id, retention);
-            return Ok(Receipt::Volume { id });
-        }
-        let generation = volume.generation + 1;
-        let tombstone = Tombstone { cluster, volume: id, generation, node: node.clone(), pool };
-        if lost {
-            for (volume, generation) in never {
-                self.forget(context, Tombstone { volume, generation, ..tombstone.clone() });
+        let (is_mirrored, tombstone) = (volume.replication.is_some(), volume.dataset().tombstone(cluster));
+        for (snapshot, generation) in never {
+            match is_mirrored {
+                true => self.delete_copies(context, snapshot),
+                false => {
+                    self.forget(context, Tombstone { volume: snapshot, generation, ..tombstone.clone() })
+                }
             }
-            self.forget(context, tombstone);
-            return Ok(Receipt::Volume { id });
         }
-        if let Some(retention) = retention.filter(|_| worth_keeping) {
-            self.discard_volume(context, id, retention);
-            return Ok(Receipt::Volume { id });
-        }
-        context.desired(&node);
-        self.touch_volume(context, id, |volume| {
-            volume.generation = generation;
-            volume.lifecycle = Lifecycle::Deleting(tombstone);
-        });
+        self.discard(context, id, retention);
         Ok(Receipt::Volume { id })
     }
 
@@ -384,31 +356,17 @@ impl State {
         id: VolumeId,
         generation: u64,
     ) -> Result<Receipt, Refusal> {
-        let confirmed = self.volumes.get(&id).is_some_and(|volume| match &volume.lifecycle {
-            Lifecycle::Deleting(tombstone) => tombstone.node == *node && tombstone.generation == generation,
-            _ => false,
-        });
-        if !confirmed && let Some(receipt) = self.confirm_snapshot_deleted(context, node, id, generation) {
+        let is_confirmed = |dataset: &DatasetRef<'_>| matches!(dataset.lifecycle, Lifecycle::Deleting(it) if it.node == *node && it.generation == generation);
+        if let Some(dataset) = self.dataset(id).filter(is_confirmed) {
+            let receipt =
+                if dataset.is_snapshot() { Receipt::Snapshot { id } } else { Receipt::Volume { id } };
+            self.remove(context, id);
             return Ok(receipt);
         }
-        if !confirmed && let Some(receipt) = self.confirm_purged(context, node, id, generation) {
-            return Ok(receipt);
+        match self.confirm_purged(context, node, id, generation) {
+            Some(receipt) => Ok(receipt),
+            None => self.confirm_forgotten(context, node, id, generation),
         }
-        if !confirmed {
-            return self.confirm_forgotten(context, node, id, generation);
-        }
-        self.remove_volume(context, id);
-        Ok(Receipt::Volume { id })
-    }
-
-    /// Removes a volume whose data is gone, or that goes into the trash.
-    pub(super) fn remove_volume(&mut self, context: &mut Context<'_>, id: VolumeId) -> Option<Volume> {
-        let volume = self.volumes.remove(&id)?;
-        self.space.remove(&id);
-        self.index.remove(&volume);
-        volume.placements().for_each(|placement| context.desired(&placement.node));
-        context.changed(Change::VolumeRemoved(id, volume.name.clone()));
-        Some(volume)
     }
 
     /// The volume of this name and object.
@@ -467,41 +425,6 @@ impl State {
             return Err(Refusal::OutOfRange { field: Field::AllowedHosts, rule: Rule::NotTooMany });
         }
         Ok(())
-    }
-
-    /// Changes a volume and everything that is derived from it.
-    pub(super) fn touch_volume(
-        &mut self,
-        context: &mut Context<'_>,
-        id: VolumeId,
-        change: impl FnOnce(&mut Volume),
-    ) {
-        let Some(volume) = self.volumes.get_mut(&id) else { return };
-        self.index.remove(volume);
-        change(volume);
-        volume.modified = context.revision;
-        self.index.add(volume);
-        context.changed(Change::Volume(id));
-        self.refresh_volume(context, id);
-    }
-
-    /// Recomputes a volume's state.
-    pub(super) fn refresh_volume(&mut self, context: &mut Context<'_>, id: VolumeId) {
-        let Some(volume) = self.volumes.get_mut(&id) else { return };
-        let had_sockets: BTreeSet<_> = volume.sockets.keys().cloned().collect();
-        let mut changed = health::refresh_volume(volume, &self.nodes);
-        // No target acknowledges a write without its members, so no detach waits for one.
-        let is_dead = |known: &Replication| known.is_lost() && known.internal.stage != Stage::Verifying;
-        if !volume.attachments.detaching.is_empty() && volume.replication.as_ref().is_some_and(is_dead) {
-            volume.attachments.detaching.clear();
-            changed = true;
-        }
-        let has_sockets = volume.sockets.keys().cloned().collect();
-        had_sockets.symmetric_difference(&has_sockets).for_each(|node| context.desired(node));
-        if changed {
-            volume.modified = context.revision;
-            context.changed(Change::Volume(id));
-        }
     }
 }
 

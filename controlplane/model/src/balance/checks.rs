@@ -104,7 +104,7 @@ impl State {
         }
         check_steady(volume)?;
         self.check_destination(volume, Load::of(self, volume), (from, to), arriving)?;
-        let is_mirrored = volume.replication.as_ref().is_some_and(|known| known.block_size.is_some())
+        let is_mirrored = volume.replicas().block_size().is_some()
             && self.snapshots_of(volume.id).all(|one| one.replication.is_some() || one.is_going());
         match stage {
             _ if is_mirrored => Ok(MoveReadiness::Advance(MoveStage::Copying)),
@@ -221,8 +221,7 @@ impl State {
 
     /// Returns the block size that a volume has, or will have with a mirror.
     fn block_size_of(&self, volume: &Volume) -> Option<u32> {
-        let own = volume.replication.as_ref().and_then(|replication| replication.block_size);
-        own.or_else(|| self.block_size(&volume.placement))
+        volume.replicas().block_size().or_else(|| self.block_size(&volume.placement))
     }
 }
 
@@ -230,11 +229,9 @@ impl State {
 pub(super) fn check_steady(volume: &Volume) -> Result<(), &'static str> {
     let is_settled = |replication: &Replication| {
         let is_sound = |replica: &Replica| replica.role == ReplicaRole::InSync && replica.is_online();
-        let mirror = replication.mirror(volume.epoch);
         replication.replicas.len() == usize::from(volume.spec.replicas)
             && replication.replicas.iter().all(is_sound)
-            && mirror
-                .is_some_and(|own| own.stored_version == replication.set_version && own.request.is_none())
+            && replication.is_set_stable(volume.epoch)
     };
     match volume.state == VolumeState::Online && volume.replication.as_ref().is_none_or(is_settled) {
         true => Ok(()),

@@ -3,17 +3,19 @@
 use super::evidence::{Evidence, Place};
 use super::{Item, Recovery, RecoveryOutcome};
 use crate::attachment::{Attachment, Attachments};
+use crate::dataset::Dataset;
 use crate::ids::{
     Bytes, Epoch, HostId, HostNqn, InvalidName, NodeName, ObjectUid, PoolName, Revision, SnapshotName,
     VolumeName,
 };
 use crate::import::Import;
+use crate::index::Listing;
 use crate::key::{Key, KeyStage};
 use crate::placement::Placement;
 use crate::provenance::Role;
 use crate::replication::{LinkKey, Links, Replica, Replication, Stage};
 use crate::snapshot::Snapshot;
-use crate::trash::{Retention, TrashedData};
+use crate::trash::Retention;
 use crate::volume::{Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeSpec, VolumeState};
 use basalt_clock::planted;
 use basalt_desired::{Content, FoundCopy, FoundKind, Provision, ReplicaRole, Reservation, VolumePolicy};
@@ -46,10 +48,8 @@ impl Recovery<'_> {
             Some(copies) => {
                 let verdict = copies.verdict;
                 let data = match snapshot {
-                    true => {
-                        TrashedData::Snapshot(Box::new(self.snapshot(evidence, name.parse()?, copies)?))
-                    }
-                    false => TrashedData::Volume(Box::new(self.volume(evidence, name.parse()?, copies)?)),
+                    true => Dataset::Snapshot(Box::new(self.snapshot(evidence, name.parse()?, copies)?)),
+                    false => Dataset::Volume(Box::new(self.volume(evidence, name.parse()?, copies)?)),
                 };
                 evidence.key().into_iter().for_each(|wrapped| self.add_key(wrapped));
                 self.insert(evidence, data).unwrap_or(verdict)
@@ -81,7 +81,7 @@ impl Recovery<'_> {
     }
 
     /// Returns the verdict for data that is not in use.
-    fn insert(&mut self, evidence: &Evidence<'_>, data: TrashedData) -> Option<RecoveryOutcome> {
+    fn insert(&mut self, evidence: &Evidence<'_>, data: Dataset) -> Option<RecoveryOutcome> {
         let (state, id) = (&mut self.state, evidence.id);
         let lifecycle = match data {
             _ if evidence.is_deleted() => {
@@ -90,19 +90,19 @@ impl Recovery<'_> {
                 state.trash.put(data, state.revision, self.now, Retention::MAX);
                 return Some(RecoveryOutcome::Deleted);
             }
-            TrashedData::Volume(volume) => {
+            Dataset::Volume(volume) => {
                 // A reservation does not outlive an adoption, and is the state's only record of that.
                 let stored = evidence.reservation.filter(|it| it.life >= evidence.adopted).cloned();
                 let cleared = Reservation { life: evidence.adopted, ..Reservation::default() };
                 state
                     .reservations
                     .extend(stored.or((cleared.life > 0).then_some(cleared)).map(|it| (id, it)));
-                state.index.add(&volume);
+                state.index.note(volume.dataset(), Listing::Add);
                 &state.volumes.entry(id).or_insert(*volume).lifecycle
             }
-            TrashedData::Snapshot(snapshot) => {
+            Dataset::Snapshot(snapshot) => {
                 state.expendable.extend(evidence.is_expendable().then_some(id));
-                state.index.add_snapshot(&snapshot);
+                state.index.note(snapshot.dataset(), Listing::Add);
                 &state.snapshots.entry(id).or_insert(*snapshot).lifecycle
             }
         };

@@ -1,5 +1,6 @@
 //! Decisions of the scheduler, in the form in which the raft log stores them.
 
+use crate::dataset::DatasetRef;
 use crate::ids::{Epoch, NodeName, VolumeId};
 use crate::node::Problem;
 use crate::placement::Placement;
@@ -78,9 +79,7 @@ impl Decision {
 
 impl State {
     pub(crate) fn basis(&self, id: VolumeId) -> Option<Basis> {
-        let volume = self.volumes.get(&id).map(|volume| (volume.epoch, volume.generation));
-        let snapshot = || self.snapshots.get(&id).map(|snapshot| (snapshot.epoch, snapshot.generation));
-        let (epoch, generation) = volume.or_else(snapshot)?;
-        Some(Basis { epoch, generation, set_version: self.replication(id).map(|known| known.set_version) })
+        let DatasetRef { epoch, generation, replicas, .. } = self.dataset(id)?;
+        Some(Basis { epoch, generation, set_version: replicas.mirror().map(|known| known.set_version) })
     }
 }

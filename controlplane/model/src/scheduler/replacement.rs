@@ -7,6 +7,7 @@
 
 use super::Review;
 use super::survey::Action;
+use crate::dataset::DatasetRef;
 use crate::disks::ReplacementStage;
 use crate::node::Node;
 use crate::placement::Placement;
@@ -50,13 +51,12 @@ impl State {
         if !self.holds_data(at) {
             return Some(ReplacementStage::Creating);
         }
-        let is_sole =
-            |known: Option<&Replication>| known.is_none_or(|known| self.others(known, at).next().is_none());
-        let volumes = self.volumes_in(at).filter(|volume| is_sole(volume.replication.as_ref()));
-        let snapshots = self.snapshots_in(at).filter(|snapshot| is_sole(snapshot.replication.as_ref()));
-        let volumes = volumes.chain(self.unlisted_in(at));
-        let mut names: Vec<_> = (volumes.map(|volume| format!("volume {}", volume.name)))
-            .chain(snapshots.map(|snapshot| format!("snapshot {}", snapshot.name)))
+        let is_sole = |it: &DatasetRef<'_>| {
+            it.replicas.mirror().is_none_or(|known| self.others(known, at).next().is_none())
+        };
+        let sole = self.datasets_in(at).filter(is_sole).chain(self.unlisted_in(at));
+        let mut names: Vec<_> = sole
+            .map(DatasetRef::title)
             .chain(self.sole_trash_in(at).map(|name| format!("{name} in the trash")))
             .collect();
         names.sort();
@@ -75,17 +75,16 @@ impl State {
     /// Returns true if a pool has a replica of a volume or snapshot that is not deleted, or the only copy of
     /// a trash entry.
     pub(crate) fn holds_data(&self, pool: &Placement) -> bool {
-        self.volumes_in(pool).chain(self.unlisted_in(pool)).next().is_some()
-            || self.snapshots_in(pool).next().is_some()
+        self.datasets_in(pool).chain(self.unlisted_in(pool)).next().is_some()
             || self.sole_trash_in(pool).next().is_some()
     }
 
     /// Returns the volumes with a replica in a pool that only its node knows. It may be their newest one.
-    fn unlisted_in(&self, pool: &Placement) -> impl Iterator<Item = &Volume> {
+    fn unlisted_in(&self, pool: &Placement) -> impl Iterator<Item = DatasetRef<'_>> {
         let found = self.nodes.get(&pool.node).into_iter().flat_map(|node| &node.observed.unlisted);
         found
             .filter(|(_, replica)| replica.pool == pool.pool.as_str())
-            .filter_map(|(id, _)| self.volumes.get(id))
+            .filter_map(|(id, _)| self.volumes.get(id).map(Volume::dataset))
     }
 
     /// Returns the names of the trash entries that only a pool holds, and of the replicas that are on their
@@ -97,7 +96,7 @@ impl State {
         let is_sole = move |entry: &&Trashed| {
             entry.purge.is_none()
                 && entry.placement_on(&pool.node) == pool
-                && !entry.replication().is_some_and(|copies| copies.members().any(is_elsewhere))
+                && !entry.replicas().mirror().is_some_and(|copies| copies.members().any(is_elsewhere))
         };
         let dropped = self.dropped.get(&pool.node).into_iter().flat_map(|all| all.values());
         let saved =
@@ -107,14 +106,8 @@ impl State {
         entries.chain(saved.map(|one| one.name.as_str())).filter(move |_| !is_lost)
     }
 
-    fn volumes_in(&self, pool: &Placement) -> impl Iterator<Item = &Volume> {
-        self.volumes_on(&pool.node)
-            .filter(move |one| !one.is_going() && one.placements().any(|at| at == pool))
-    }
-
-    fn snapshots_in(&self, pool: &Placement) -> impl Iterator<Item = &Snapshot> {
-        self.snapshots_on(&pool.node)
-            .filter(move |one| !one.is_going() && one.placements().any(|at| at == pool))
+    fn datasets_in(&self, pool: &Placement) -> impl Iterator<Item = DatasetRef<'_>> {
+        self.datasets_on(&pool.node).filter(move |one| !one.is_going() && one.replicas.at(pool).is_some())
     }
 
     /// Returns the in-sync replicas in service outside of a pool, without those whose own disk is replaced.

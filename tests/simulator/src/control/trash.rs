@@ -9,8 +9,7 @@ use crate::run::Violation;
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_desired::TrashedVolume;
 use basalt_model::{
-    Bytes, Mutation, Revision, RunningTime, State, TrashObserved, Trashed, TrashedData, VolumeHealth,
-    VolumeId,
+    Bytes, Dataset, Mutation, Revision, RunningTime, State, TrashObserved, Trashed, VolumeHealth, VolumeId,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -155,8 +154,8 @@ impl World {
         let leader = self.leader()?;
         let entries = self.state_of(leader)?.trash().entries();
         let volume = |entry: &Trashed| match &entry.data {
-            TrashedData::Volume(volume) => Some((volume.id, volume.size.0)),
-            TrashedData::Snapshot(_) => None,
+            Dataset::Volume(volume) => Some((volume.id, volume.size.0)),
+            Dataset::Snapshot(_) => None,
         };
         let volumes: Vec<_> = entries.values().filter_map(volume).collect();
         let chosen = usize::try_from(self.random.below(volumes.len().max(1) as u64)).unwrap_or(0);
