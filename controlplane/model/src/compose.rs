@@ -344,7 +344,7 @@ impl Search<'_> {
         let spread = Spread::of(self.state, self.spec.replica_policy.spread_label.as_deref(), chosen);
         let open = |node: &NodeName, pool: &PoolName| {
             let holds = |snapshot: &Snapshot| {
-                snapshot.is_held_in(&Placement { node: node.clone(), pool: pool.clone() })
+                snapshot.replicas().is_held_in(&Placement { node: node.clone(), pool: pool.clone() })
             };
             chosen.iter().all(|other| other.node != *node) && self.source.is_none_or(holds)
         };

@@ -9,7 +9,7 @@ use crate::placement::Placement;
 use crate::replica_set::{ReplicaSet, ReplicaSetMut};
 use crate::snapshot::Snapshot;
 use crate::state::State;
-use crate::volume::{Lifecycle, Tombstone, Volume, VolumeObserved};
+use crate::volume::{Lifecycle, Tombstone, Volume, VolumeIdentity, VolumeObserved};
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +30,7 @@ pub(crate) struct DatasetRef<'a> {
     pub(crate) id: VolumeId,
     pub(crate) name: &'a str,
     pub(crate) size: Bytes,
+    pub(crate) identity: &'a VolumeIdentity,
     pub(crate) key: Option<KeyId>,
     pub(crate) epoch: Epoch,
     pub(crate) generation: u64,
@@ -74,9 +75,9 @@ macro_rules! impl_dataset {
             }
 
             pub(crate) fn dataset(&self) -> DatasetRef<'_> {
-                let Self { id, size, key, epoch, generation, ref lifecycle, .. } = *self;
+                let Self { id, size, key, epoch, generation, ref identity, ref lifecycle, .. } = *self;
                 let (kind, name, replicas) = (Kind::$kind(self), self.name.as_str(), self.replicas());
-                DatasetRef { kind, id, name, size, key, epoch, generation, lifecycle, replicas }
+                DatasetRef { kind, id, name, size, identity, key, epoch, generation, lifecycle, replicas }
             }
 
             pub(crate) fn dataset_mut(&mut self) -> DatasetMut<'_> {

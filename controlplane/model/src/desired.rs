@@ -2,6 +2,7 @@
 
 use crate::attachment::{Attachment, Attachments};
 use crate::command::FeatureLevel;
+use crate::dataset::DatasetRef;
 use crate::ids::{DiskPath, NodeName, VolumeId};
 use crate::node::Node;
 use crate::replication::Replica;
@@ -12,6 +13,7 @@ use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeIdentity};
 use basalt_desired::{
     AttachedHost, AttachedHosts, Content, DesiredDisk, DesiredNode, DesiredPool, DesiredReplica,
     DesiredReplication, DesiredSocket, DesiredVolume, Provision, SocketTarget, Transport, TrashedVolume,
+    VolumePolicy,
 };
 use basalt_ids::{ClusterId, Generation, PurgeOrder, ReplicaId, Revision};
 use std::net::SocketAddr;
@@ -21,12 +23,12 @@ impl State {
     pub fn desired(&self, name: &NodeName) -> Option<DesiredNode> {
         let cluster = self.cluster()?;
         let node = self.nodes().get(name)?;
-        let stays = |lifecycle: &Lifecycle| !matches!(lifecycle, Lifecycle::Deleting(_));
-        let volumes = self.volumes_on(name).filter(|volume| stays(&volume.lifecycle));
+
+        let volumes = self.volumes_on(name).filter(|volume| !volume.is_going());
         // A replica is created with its wrapped key, so that no data is ever stored without it.
         let volumes = volumes.filter(|volume| !self.awaits_key(volume));
         let volumes = volumes.map(|volume| self.desired_volume(volume, name));
-        let snapshots = self.snapshots_on(name).filter(|snapshot| stays(&snapshot.lifecycle));
+        let snapshots = self.snapshots_on(name).filter(|snapshot| !snapshot.is_going());
         let snapshots = snapshots
             .filter(|it| it.import.is_none() || it.key.is_none() || self.wrapped_key(it.key).is_some());
         let snapshots = snapshots.map(|snapshot| {
@@ -213,56 +215,46 @@ fn pools(node: &Node) -> Vec<DesiredPool> {
 }
 
 fn of_volume(state: &State, volume: &Volume) -> DesiredVolume {
-    let VolumeIdentity { nqn, nsid, uuid, nguid, serial } = volume.identity.clone();
     DesiredVolume {
-        id: volume.id,
-        generation: Generation(volume.generation),
-        epoch: volume.epoch,
-        name: volume.name.to_string(),
         claim: state.claim_for_nodes(volume),
-        pool: volume.placement.pool.to_string(),
-        size: volume.size.0,
         thin: volume.spec.thin,
-        key: state.wrapped_key(volume.key).cloned(),
-        policy: volume.policy(),
         content: volume.restored_from.map_or(Content::Blank, Content::RestoredFrom),
-        provision: provision(volume.provisioned),
-        expendable: false,
-        in_backup: false,
         provenance: state.provenance_of_volume(volume),
-        nqn,
-        nsid,
-        uuid: uuid.into_bytes(),
-        nguid,
-        serial,
         serve: volume.lifecycle == Lifecycle::Active,
         allowed_hosts: hosts(&volume.spec.allowed_hosts),
         attached: attached(&volume.attachments),
-        replication: None,
+        ..of_dataset(state, volume.dataset(), volume.policy())
     }
 }
 
 fn of_snapshot(state: &State, snapshot: &Snapshot) -> DesiredVolume {
-    let VolumeIdentity { nqn, nsid, uuid, nguid, serial } = snapshot.identity.clone();
+    let content = match snapshot.import.is_some() && snapshot.replication.is_none() {
+        true => Content::Imported { base: snapshot.unfinished_import().and_then(|import| import.base) },
+        false => Content::SnapshotOf(snapshot.source),
+    };
+    let common = of_dataset(state, snapshot.dataset(), snapshot.policy.clone());
+    DesiredVolume { content, provenance: snapshot.provenance(), ..common }
+}
+
+/// Desired state of a thin, blank dataset that is served to no host.
+fn of_dataset(state: &State, dataset: DatasetRef<'_>, policy: VolumePolicy) -> DesiredVolume {
+    let VolumeIdentity { nqn, nsid, uuid, nguid, serial } = dataset.identity.clone();
     DesiredVolume {
-        id: snapshot.id,
-        generation: Generation(snapshot.generation),
-        epoch: snapshot.epoch,
-        name: snapshot.name.to_string(),
+        id: dataset.id,
+        generation: Generation(dataset.generation),
+        epoch: dataset.epoch,
+        name: dataset.name.to_owned(),
         claim: None,
-        pool: snapshot.placement.pool.to_string(),
-        size: snapshot.size.0,
+        pool: dataset.replicas.main().placement.pool.to_string(),
+        size: dataset.size.0,
         thin: true,
-        key: state.wrapped_key(snapshot.key).cloned(),
-        policy: snapshot.policy.clone(),
-        content: match snapshot.import.is_some() && snapshot.replication.is_none() {
-            true => Content::Imported { base: snapshot.unfinished_import().and_then(|import| import.base) },
-            false => Content::SnapshotOf(snapshot.source),
-        },
-        provision: provision(snapshot.taken_at.is_some()),
+        key: state.wrapped_key(dataset.key).cloned(),
+        policy,
+        content: Content::Blank,
+        provision: provision(dataset.replicas.main().provisioned),
         expendable: false,
         in_backup: false,
-        provenance: snapshot.provenance(),
+        provenance: None,
         nqn,
         nsid,
         uuid: uuid.into_bytes(),

@@ -178,7 +178,9 @@ impl State {
                 displaces_bases: false,
             };
             search.place(self, |node, pool| {
-                base.is_none_or(|base| base.is_held_in(&Placement { node: node.clone(), pool: pool.clone() }))
+                base.is_none_or(|base| {
+                    base.replicas().is_held_in(&Placement { node: node.clone(), pool: pool.clone() })
+                })
             })
         };
         let pinned = spec.selector.node.as_ref();

@@ -3,7 +3,7 @@
 
 use crate::{
     Bytes, Drain, IntegrityReport, Lifecycle, Node, Placement, Problem, Replica, ReplicaId, ReplicaRole,
-    ReplicaSet, Replication, SetVersion, Snapshot, Volume, VolumeHealth, VolumeObserved, VolumeState,
+    Replication, SetVersion, Snapshot, Volume, VolumeHealth, VolumeObserved, VolumeState,
 };
 
 /// One replica of a [`ReplicaSet`](crate::ReplicaSet).
@@ -171,10 +171,9 @@ impl Node {
             (docs/operate/disks.md)";
         let drained =
             |placement: &&Placement| placement.node == self.name && self.is_drained(&placement.pool);
-        let blocker =
-            |replicas: ReplicaSet<'_>, state: &VolumeState| outage(state).or_else(|| replicas.obstacle(self));
+
         let of_volume = |volume: &Volume| match volume.placements().find(drained) {
-            Some(_) => blocker(volume.replicas(), &volume.state),
+            Some(_) => outage(&volume.state).or_else(|| volume.replicas().obstacle(self)),
             None => match &volume.state {
                 VolumeState::Degraded { message, .. } if self.lacks_successor(volume) => {
                     Some(message.clone())
@@ -186,7 +185,7 @@ impl Node {
             volumes.iter().filter_map(|volume| Some(format!("{}: {}", volume.name, of_volume(volume)?)));
         let snapshots = snapshots.iter().filter_map(|snapshot| {
             let placement = snapshot.placements().find(drained)?;
-            let why = blocker(snapshot.replicas(), &snapshot.state);
+            let why = outage(&snapshot.state).or_else(|| snapshot.replicas().obstacle(self));
             let why = snapshot.awaits_repair_from(placement).then(|| AWAITED.to_owned()).or(why)?;
             Some(format!("snapshot {}: {why}", snapshot.name))
         });

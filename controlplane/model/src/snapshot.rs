@@ -101,11 +101,6 @@ impl Snapshot {
         self.import.as_ref()?.block_size
     }
 
-    /// Returns true if this pool has a complete replica.
-    pub(crate) fn is_held_in(&self, placement: &Placement) -> bool {
-        self.replicas().is_held_in(placement)
-    }
-
     /// Space demand of each replica. A snapshot of a thin volume has none.
     pub(crate) fn demand(&self) -> Demand {
         Demand { size: self.footprint, thin: self.footprint.is_zero(), checksums: self.policy.checksums }

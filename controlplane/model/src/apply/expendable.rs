@@ -67,7 +67,7 @@ impl State {
     /// Returns true if a node's pool may delete its copy of a snapshot. A restore that reads it holds it.
     pub(crate) fn may_expend(&self, snapshot: &Snapshot, node: &NodeName) -> bool {
         (self.expendable.contains(&snapshot.id) || self.is_of_backup(snapshot))
-            && snapshot.placements().any(|at| at.node == *node && snapshot.is_held_in(at))
+            && snapshot.placements().any(|at| at.node == *node && snapshot.replicas().is_held_in(at))
             && self.restoring(snapshot.id, node).is_none()
     }
 

@@ -9,7 +9,7 @@ use crate::ids::{Bytes, VolumeId};
 use crate::import::{Import, ImportRefusal, ImportRequest, ImportSnapshot};
 use crate::key::{Key, KeyRefusal};
 use crate::placement::{Demand, Placement};
-use crate::refusal::{Limited, Refusal};
+use crate::refusal::Refusal;
 use crate::snapshot::Snapshot;
 use crate::space::CommittedSpace;
 use crate::state::State;
@@ -33,7 +33,7 @@ impl State {
         let base = self.check_import(&request)?;
         let key = request.key.map(|_| base.and_then(|base| base.key).unwrap_or(KeyId(id.0)));
         let demand = request.demand(base);
-        let base = base.filter(|base| base.is_held_in(&placement)).map(|base| base.id);
+        let base = base.filter(|base| base.replicas().is_held_in(&placement)).map(|base| base.id);
         self.check_consent(&request.spec, &placement)?;
         let mut displaced = Displaced::default();
         self.room_beside(base, &placement, demand, &mut displaced)?;
@@ -84,12 +84,7 @@ impl State {
         if request.key.is_some() != request.spec.encrypted {
             return Err(KeyRefusal::AsItsSource(request.key.is_some()).into());
         }
-        if self.snapshots.len() >= Self::MAX_SNAPSHOTS {
-            return Err(Refusal::LimitReached {
-                what: Limited::Snapshots,
-                limit: Self::MAX_SNAPSHOTS as u64,
-            });
-        }
+        self.check_snapshot_limit()?;
         let Some(name) = &request.base else {
             let is_full = request.key.is_some() && self.keys.len() >= Key::COUNT_MAX;
             return if is_full { Err(KeyRefusal::Limit.into()) } else { Ok(None) };

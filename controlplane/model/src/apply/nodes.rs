@@ -221,9 +221,9 @@ impl State {
         for (id, observed) in changed.volumes {
             match (self.snapshots.contains_key(&id), self.replication(id).is_some()) {
                 _ if self.is_expended(id, &observed) => self.expend(context, id),
-                (false, false) => self.report_volume(context, &report.node, id, observed),
+                (_, false) => self.report_only_replica(context, &report.node, id, observed),
                 (false, true) => self.report_replica(context, &report.node, id, observed),
-                (true, false) => self.report_snapshot(context, &report.node, id, observed),
+
                 (true, true) => self.report_copy(context, &report.node, id, observed),
             }
         }
@@ -236,8 +236,8 @@ impl State {
         Ok(Receipt::Done)
     }
 
-    /// Records a node's changed report about an unreplicated volume.
-    fn report_volume(
+    /// Records a node's changed report about a volume or snapshot without a mirror.
+    fn report_only_replica(
         &mut self,
         context: &mut Context<'_>,
         node: &NodeName,
@@ -245,14 +245,21 @@ impl State {
         observed: VolumeObserved,
     ) {
         let first = observed.health == VolumeHealth::Online
-            && self.volumes.get(&id).is_some_and(|volume| !volume.provisioned);
+            && self.dataset(id).is_some_and(|dataset| !dataset.replicas.main().provisioned);
         if first {
             context.desired(node);
         }
         self.touch_volume(context, id, |volume| {
             volume.attachments.confirm(&observed);
-            volume.observed = Some(observed);
+            volume.observed = Some(observed.clone());
             volume.provisioned |= first;
+        });
+        let now = context.command.issued_at;
+        self.touch_snapshot(context, id, |snapshot| {
+            if first {
+                (snapshot.taken_at, snapshot.size) = (Some(now), observed.size);
+            }
+            snapshot.observed = Some(observed);
         });
     }
 

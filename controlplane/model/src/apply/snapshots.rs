@@ -12,7 +12,7 @@ use crate::replication::{Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::space::{CommittedSpace, Room};
 use crate::state::State;
-use crate::volume::{Lifecycle, Volume, VolumeHealth, VolumeObserved, VolumeState};
+use crate::volume::{Lifecycle, Volume, VolumeState};
 use basalt_desired::ReplicaRole;
 
 impl State {
@@ -30,10 +30,7 @@ impl State {
         if self.is_taken(create.id) {
             return Err(Refusal::VolumeIdTaken { id: create.id });
         }
-        if self.snapshots.len() >= Self::MAX_SNAPSHOTS {
-            let limit = Self::MAX_SNAPSHOTS as u64;
-            return Err(Refusal::LimitReached { what: Limited::Snapshots, limit });
-        }
+        self.check_snapshot_limit()?;
         let volume = self.volume_named(&create.volume);
         let volume = volume.ok_or_else(|| Refusal::NoSuchVolume { volume: create.volume.clone() })?;
         if volume.lifecycle != Lifecycle::Active {
@@ -75,6 +72,11 @@ impl State {
         self.displace(context, displaced);
         self.insert(context, Dataset::Snapshot(Box::new(snapshot)));
         Ok(Receipt::Snapshot { id: create.id })
+    }
+
+    pub(super) fn check_snapshot_limit(&self) -> Result<(), Refusal> {
+        let full = Refusal::LimitReached { what: Limited::Snapshots, limit: Self::MAX_SNAPSHOTS as u64 };
+        if self.snapshots.len() < Self::MAX_SNAPSHOTS { Ok(()) } else { Err(full) }
     }
 
     /// Space that a snapshot takes from its pool. All of a thick volume may be overwritten after it, and
@@ -197,29 +199,6 @@ impl State {
         let released =
             self.snapshots_to_take(volume).filter(|snapshot| snapshot.lifecycle == Lifecycle::Released);
         released.map(|snapshot| (snapshot.id, snapshot.generation + 1)).collect()
-    }
-
-    /// Records a changed report of a node about a snapshot.
-    pub(super) fn report_snapshot(
-        &mut self,
-        context: &mut Context<'_>,
-        node: &NodeName,
-        id: VolumeId,
-        observed: VolumeObserved,
-    ) {
-        let Some(snapshot) = self.snapshots.get(&id) else { return };
-        let first = observed.health == VolumeHealth::Online && snapshot.taken_at.is_none();
-        if first {
-            context.desired(node);
-        }
-        let now = context.command.issued_at;
-        self.touch_snapshot(context, id, |snapshot| {
-            if first {
-                snapshot.taken_at = Some(now);
-                snapshot.size = observed.size;
-            }
-            snapshot.observed = Some(observed);
-        });
     }
 
     /// The snapshot of this name and object.

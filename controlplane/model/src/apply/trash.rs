@@ -9,7 +9,7 @@ use crate::ids::{Bytes, NodeName, Revision, RunningTime, VolumeId};
 use crate::node::PoolObserved;
 use crate::old_levels::OldRule;
 use crate::placement::{Demand, Placement};
-use crate::refusal::{Limited, Refusal};
+use crate::refusal::Refusal;
 use crate::replication::{Replica, Stage};
 
 use crate::snapshot::Snapshot;
@@ -275,10 +275,7 @@ impl State {
         let Dataset::Snapshot(snapshot) = &entry.data else {
             return Err(Refusal::Trash(TrashRefusal::IsVolume { id: create.id }));
         };
-        if self.snapshots.len() >= Self::MAX_SNAPSHOTS {
-            let limit = Self::MAX_SNAPSHOTS as u64;
-            return Err(Refusal::LimitReached { what: Limited::Snapshots, limit });
-        }
+        self.check_snapshot_limit()?;
         if snapshot.volume != create.volume {
             return Err(Refusal::OfAnotherVolume { id: create.id, volume: snapshot.volume.clone() });
         }

@@ -44,7 +44,9 @@ impl State {
             let snapshot = self.snapshot_to_restore(id, demand)?;
             // A restored volume can only be created in pools that hold its snapshot.
             let standbys = create.mirror.iter().flat_map(|mirror| &mirror.standbys);
-            if let Some(other) = standbys.chain([&create.placement]).find(|pool| !snapshot.is_held_in(pool)) {
+            if let Some(other) =
+                standbys.chain([&create.placement]).find(|pool| !snapshot.replicas().is_held_in(pool))
+            {
                 let Placement { node, pool } = other.clone();
                 return Err(Refusal::PoolNotUsable { node, pool });
             }

@@ -55,7 +55,10 @@ impl<'a> Review<'a> {
     /// a replica can tell which blocks differ from the origin.
     pub(super) fn origin(&self) -> Option<&'a Snapshot> {
         let origin = self.state.origin_of(self.id)?;
-        self.replication.members().any(|member| origin.is_held_in(&member.placement)).then_some(origin)
+        self.replication
+            .members()
+            .any(|member| origin.replicas().is_held_in(&member.placement))
+            .then_some(origin)
     }
 
     /// Returns the step that copies the origin to the pool of a new replica, if the pool has room for it.

@@ -203,7 +203,7 @@ impl Review<'_> {
             let leaves = is_surplus(member) && Some(member.id) != replication.target;
             self.set_role(member, if leaves { ReplicaRole::Leaving } else { ReplicaRole::InSync });
         }
-        if self.is_set_stable(epoch) {
+        if replication.is_set_stable(epoch) {
             // At the limit of replicas per volume, the stalest one is removed to free a slot. One that is
             // being rebuilt stays: it may be about to restore redundancy.
             let at_limit =
@@ -434,12 +434,6 @@ impl Review<'_> {
                 && !self.state.counts_as_down(member.node())
         };
         self.replication.members().filter(is_healthy).count() >= goal.count
-    }
-
-    /// Returns true if the in-sync replicas have persisted the current set, and the mirror requests no
-    /// change.
-    pub(super) fn is_set_stable(&self, epoch: Epoch) -> bool {
-        self.replication.is_set_stable(epoch)
     }
 
     /// Returns true if a replica is online and its daemon is responsive.

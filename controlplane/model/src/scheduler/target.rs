@@ -124,7 +124,7 @@ impl<'a> Review<'a> {
             .or_else(|| self.planned_move(target, retained))
             .or_else(|| self.move_to_portal(target, retained))
             .or_else(|| self.move_to_pod(target, retained))
-            .filter(|_| self.is_set_stable(epoch))
+            .filter(|_| self.replication.is_set_stable(epoch))
     }
 
     /// Returns the cause if the target has failed, so that any successor is better.
