@@ -9,10 +9,11 @@ use crate::cordon::{Cordon, CordonPhase, CordonReview, CordonTransition, DrainPo
 use crate::dataset::DatasetRef;
 use crate::ids::{MemberId, NodeName};
 use crate::node::{Node, Problem};
-use crate::replication::{Drain, Replica, Replication, Stage};
+use crate::replication::{Drain, Replica, Stage};
 use crate::snapshot::Snapshot;
 use crate::space;
 use crate::state::State;
+use crate::sufficiency::Need;
 use crate::volume::{Lifecycle, Volume};
 use basalt_desired::{PoolHealth, ReplicaRole};
 
@@ -136,15 +137,15 @@ impl<'a> Survey<'a> {
 
     /// Returns the replicas of a volume that stand in, and that its mirror does not ask to drop.
     fn stand_ins(&self, volume: &'a Volume) -> impl Iterator<Item = &'a Replica> {
-        volume
-            .replication
-            .iter()
-            .flat_map(|set| {
-                let asked = set.mirror(volume.epoch).and_then(|mirror| set.asked_by(mirror));
-                let is_kept = move |replica: &Replica| asked.is_none_or(|ids| ids.contains(&replica.id));
-                set.replicas.iter().filter(move |replica| is_kept(replica))
-            })
-            .filter(|replica| self.stands_in(replica))
+        let set = volume.replication.as_ref();
+        let asked = set.and_then(|set| set.asked_by(set.mirror(volume.epoch)?));
+        let replicas = set.into_iter().flat_map(|set| &set.replicas);
+        replicas.filter(move |it| asked.is_none_or(|ids| ids.contains(&it.id)) && self.stands_in(it))
+    }
+
+    /// Returns true if the replicas that stand in meet a need.
+    fn is_covered(&self, volume: &'a Volume, need: Need) -> bool {
+        volume.replicas().suffices(need, |at| self.stand_ins(volume).any(|it| it.placement == *at))
     }
 
     /// Returns true if a volume needs its replica on this node.
@@ -155,7 +156,7 @@ impl<'a> Survey<'a> {
         let Some(own) = set.on(self.node).filter(|own| !own.is_lost()) else { return false };
         set.internal.stage == Stage::Verifying
             || set.awaited(volume.epoch).any(|awaited| awaited.id == own.id)
-            || (own.role.is_member() && self.stand_ins(volume).next().is_none())
+            || (own.role.is_member() && !self.is_covered(volume, Need::Serve))
     }
 
     fn last_replica(&self) -> Option<Problem> {
@@ -199,7 +200,8 @@ impl<'a> Survey<'a> {
         let mut short = self.volumes().filter(|volume| {
             let own = volume.replication.as_ref().and_then(|set| set.on(self.node));
             own.is_some_and(|own| own.role.is_member() && own.is_online())
-                && self.stand_ins(volume).count() + 1 < volume.spec.replicas.into()
+                && volume.spec.replicas > 1
+                && !self.is_covered(volume, Need::Spare(volume.spec.replicas.into()))
         });
         let first = short.next()?;
         let (name, more, remedy) = (&first.name, and_more(short.count()), self.remedy(first));
@@ -260,20 +262,16 @@ impl<'a> Survey<'a> {
     /// Names the unreplicated volumes, and the snapshots, that have no other copy in service.
     fn single_copies(&self) -> Option<String> {
         let is_alone = |snapshot: &&Snapshot| {
-            let holds = |set: &Replication| {
-                set.on(self.node).is_some_and(|own| own.role.is_member() && !own.is_lost())
-                    && !set.replicas.iter().any(|copy| self.stands_in(copy))
-            };
+            let set = snapshot.replicas();
             snapshot.taken_at.is_some()
                 && !snapshot.is_going()
-                && snapshot.replication.as_ref().is_none_or(holds)
+                && set.on(self.node).is_some_and(|own| set.is_held_in(own.placement))
+                && !set.mirror().is_some_and(|set| set.suffices(Need::Serve, |copy| self.stands_in(copy)))
         };
         let volumes = self.volumes().filter(|volume| volume.spec.replicas == 1 && self.is_needed_by(volume));
-        let mut names = volumes.map(|volume| ("volume", volume.name.as_str())).chain(
-            self.state.snapshots_on(self.node).filter(is_alone).map(|it| ("snapshot", it.name.as_str())),
-        );
-        let (kind, name) = names.next()?;
-        Some(format!("{kind} {name}{}", and_more(names.count())))
+        let snapshots = self.state.snapshots_on(self.node).filter(is_alone);
+        let mut alone = volumes.map(Volume::dataset).chain(snapshots.map(Snapshot::dataset));
+        Some(alone.next()?.title() + &and_more(alone.count()))
     }
 
     /// Returns the problem of a node that still has replicas. One that cannot move is named first.

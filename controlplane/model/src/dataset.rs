@@ -83,7 +83,7 @@ macro_rules! impl_dataset {
             pub(crate) fn dataset_mut(&mut self) -> DatasetMut<'_> {
                 let Self { epoch, generation, lifecycle, modified, .. } = self;
                 let Self { placement, replication, observed, .. } = self;
-                let replicas = ReplicaSetMut::new(placement, replication.as_mut(), observed);
+                let replicas = ReplicaSetMut { placement, mirror: replication.as_mut(), observed };
                 DatasetMut { epoch, generation, lifecycle, modified, replicas }
             }
         }

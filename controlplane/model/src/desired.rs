@@ -23,7 +23,6 @@ impl State {
     pub fn desired(&self, name: &NodeName) -> Option<DesiredNode> {
         let cluster = self.cluster()?;
         let node = self.nodes().get(name)?;
-
         let volumes = self.volumes_on(name).filter(|volume| !volume.is_going());
         // A replica is created with its wrapped key, so that no data is ever stored without it.
         let volumes = volumes.filter(|volume| !self.awaits_key(volume));

@@ -1,11 +1,13 @@
 //! Derived fields of volumes and snapshots: health of each replica, paths, state.
 
+use crate::dataset::DatasetRef;
 use crate::ids::{Epoch, NodeName};
 use crate::node::{Node, Problem};
 use crate::placement::Placement;
 use crate::replication::{Replica, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::socket;
+use crate::sufficiency::Need;
 use crate::volume::{AnaState, Lifecycle, PathObserved, Volume, VolumeHealth, VolumeObserved, VolumeState};
 use basalt_desired::{Reason, ReplicaRole};
 use std::collections::BTreeMap;
@@ -18,9 +20,7 @@ pub(crate) fn refresh_volume(volume: &mut Volume, nodes: &Nodes) -> bool {
     let changed = update(&mut volume.sockets, sockets)
         | volume.replication.as_mut().is_some_and(|copies| refresh_replicas(copies, volume.epoch, nodes));
     let Some(replication) = &volume.replication else {
-        let node = &volume.placement.node;
-        let mut state =
-            single_state(&volume.lifecycle, volume.observed.as_ref(), volume.provisioned, node, nodes);
+        let mut state = single_state(volume.dataset(), nodes);
         if state == VolumeState::Online && volume.spec.replicas > 1 {
             let message =
                 "it gets its mirror once its pool takes writes, and no growth or snapshot is under way"
@@ -53,7 +53,8 @@ pub(crate) fn refresh_volume(volume: &mut Volume, nodes: &Nodes) -> bool {
 /// Completes the detaches of a mirror that has lost all members, because no target acknowledges a write
 /// without them. Returns true if there was one.
 pub(crate) fn end_moot_detaches(volume: &mut Volume) -> bool {
-    let is_dead = |known: &Replication| known.is_lost() && known.internal.stage != Stage::Verifying;
+    let is_dead =
+        |set: &Replication| !set.suffices(Need::Write, |_| true) && set.internal.stage != Stage::Verifying;
     volume.replication.as_ref().is_some_and(is_dead)
         && !std::mem::take(&mut volume.attachments.detaching).is_empty()
 }
@@ -61,8 +62,7 @@ pub(crate) fn end_moot_detaches(volume: &mut Volume) -> bool {
 /// Recomputes the derived fields of a snapshot. Returns true if one changed.
 pub(crate) fn refresh_snapshot(snapshot: &mut Snapshot, nodes: &Nodes) -> bool {
     let Some(replication) = &mut snapshot.replication else {
-        let (node, taken) = (&snapshot.placement.node, snapshot.taken_at.is_some());
-        let state = single_state(&snapshot.lifecycle, snapshot.observed.as_ref(), taken, node, nodes);
+        let state = single_state(snapshot.dataset(), nodes);
         let is_active = snapshot.lifecycle == Lifecycle::Active;
         let gave_way = expended(&snapshot.placement, snapshot.observed.as_ref().filter(|_| is_active));
         let state = gave_way.or_else(|| stranded_import(snapshot, nodes)).map_or(state, Into::into);
@@ -114,19 +114,15 @@ fn stranded_import(snapshot: &Snapshot, nodes: &Nodes) -> Option<VolumeHealth> {
 }
 
 /// State of an unreplicated volume or snapshot.
-fn single_state(
-    lifecycle: &Lifecycle,
-    observed: Option<&VolumeObserved>,
-    reported_once: bool,
-    node: &NodeName,
-    nodes: &Nodes,
-) -> VolumeState {
+fn single_state(dataset: DatasetRef<'_>, nodes: &Nodes) -> VolumeState {
+    let only = dataset.replicas.main();
+    let node = &only.placement.node;
     let live = nodes.get(node).is_some_and(|node| node.liveness.is_live());
-    match (lifecycle, observed) {
+    match (dataset.lifecycle, only.observed) {
         (Lifecycle::Deleting(_), _) => VolumeState::Deleting,
         (Lifecycle::Released, _) => VolumeState::Released,
         (Lifecycle::Active, Some(observed)) if live => observed.health.clone().into(),
-        (Lifecycle::Active, Some(_)) if reported_once => VolumeHealth::not_connected(node).into(),
+        (Lifecycle::Active, Some(_)) if only.provisioned => VolumeHealth::not_connected(node).into(),
         (Lifecycle::Active, _) => VolumeState::Creating,
     }
 }
@@ -224,10 +220,10 @@ fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
         return VolumeState::Faulted { reason: "InSyncReplicasLost".to_owned(), message };
     }
     let locked = replication.members().find(|member| member.health.is_locked());
-    if let Some(locked) = locked.filter(|_| replication.online_members().next().is_none()) {
+    if let Some(locked) = locked.filter(|_| !replication.can_serve()) {
         return locked.health.clone().into();
     }
-    if replication.online_members().next().is_none() {
+    if !replication.can_serve() {
         let message = format!("no in-sync replica is in service ({})", describe(replication.members()));
         return unavailable("NoInSyncReplica", message);
     }
@@ -262,7 +258,7 @@ fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
 /// Reason why fewer replicas are in sync than are wanted.
 fn shortage(replication: &Replication, wanted: u8) -> Option<Problem> {
     let in_sync = replication.online_members().count();
-    if in_sync >= wanted.into() {
+    if replication.suffices(Need::Redundancy(wanted.into()), |_| true) {
         return None;
     }
     let others =

@@ -4,7 +4,6 @@ use crate::dataset::{DatasetRef, Kind};
 use crate::ids::{NodeName, RequestId, Revision, SnapshotName, VolumeId, VolumeName};
 use crate::placement::Placement;
 use crate::scheduler::RebuildSide;
-
 use crate::space::CommittedSpace;
 use crate::volume::{Lifecycle, Volume};
 use basalt_desired::ReplicaRole;
@@ -58,12 +57,10 @@ impl Index {
         for replica in dataset.replicas.all().filter(|replica| !replica.in_sync) {
             edit(&mut self.arriving, replica.placement, list);
         }
-        let is_named = *dataset.lifecycle != Lifecycle::Released;
+
         match dataset.kind {
             Kind::Volume(volume) => {
-                if is_named {
-                    set(&mut self.by_name, &volume.name, adds.then_some(id));
-                }
+                note_name(&mut self.by_name, &volume.name, dataset, listing);
                 if let Some(origin) = volume.origin() {
                     edit(&mut self.clones_by_origin, &origin, list);
                 }
@@ -83,9 +80,7 @@ impl Index {
                 self.count_work(volume, if adds { |count| *count += 1 } else { |count| *count -= 1 });
             }
             Kind::Snapshot(snapshot) => {
-                if is_named {
-                    set(&mut self.snapshots_by_name, &snapshot.name, adds.then_some(id));
-                }
+                note_name(&mut self.snapshots_by_name, &snapshot.name, dataset, listing);
                 edit(&mut self.snapshots_by_source, &snapshot.source, list);
                 for placement in snapshot.placements() {
                     edit(&mut self.snapshots_by_node, &placement.node, list);
@@ -115,10 +110,12 @@ impl Index {
     }
 }
 
-fn set<K: Ord + Clone>(names: &mut BTreeMap<K, VolumeId>, name: &K, id: Option<VolumeId>) {
-    match id {
-        Some(id) => names.insert(name.clone(), id),
-        None => names.remove(name),
+/// A released volume or snapshot has no name.
+fn note_name<K: Ord + Clone>(ids: &mut BTreeMap<K, VolumeId>, name: &K, of: DatasetRef<'_>, how: Listing) {
+    match how {
+        _ if *of.lifecycle == Lifecycle::Released => None,
+        Listing::Add => ids.insert(name.clone(), of.id),
+        Listing::Remove => ids.remove(name),
     };
 }
 

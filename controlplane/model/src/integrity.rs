@@ -9,9 +9,8 @@ use crate::node::Problem;
 use crate::old_levels::OldRule;
 use crate::replica_set::ReplicaSet;
 use crate::replica_view::ReplicaView;
-use crate::replication::Replication;
 use crate::snapshot::Snapshot;
-use crate::volume::{Lifecycle, Volume, VolumeObserved};
+use crate::volume::{Lifecycle, Volume};
 use basalt_desired::{IntegrityReport, VolumePolicy};
 use serde::{Deserialize, Serialize};
 
@@ -275,7 +274,7 @@ impl Volume {
             )
         });
         let mut own = Integrity::of_blocks(&copies, None, since).with_scrubs(newest.as_slice(), &policy);
-        own.found = found_by_all(self.replication.as_ref(), level).unwrap_or(own.found);
+        own.found = found_by_all(self.replicas(), level).unwrap_or(own.found);
         own.scrub_percent = copies.into_iter().filter(is_target).find_map(ReplicaView::scrub_percent);
         own.overdue_at.take_if(|_| self.lifecycle != Lifecycle::Active);
         let kept = snapshots.filter(|snapshot| !snapshot.is_going() && !snapshot.replicas().main().is_lost());
@@ -293,7 +292,7 @@ impl Snapshot {
             copies.retain(|copy| copy.is_online);
         }
         let scrub_percent = copies.iter().copied().filter_map(ReplicaView::scrub_percent).min();
-        let found = found_by_all(self.replication.as_ref(), level).unwrap_or(blocks.found);
+        let found = found_by_all(self.replicas(), level).unwrap_or(blocks.found);
         Integrity { scrub_percent, found, ..blocks.with_scrubs(&copies, &self.policy) }
     }
 }
@@ -316,16 +315,12 @@ fn holders(replicas: ReplicaSet<'_>) -> Vec<ReplicaView<'_>> {
 }
 
 /// Sums the found blocks of all replicas, in sync or not, so that the return of one is no new finding.
-/// Returns `None` without replicas.
-fn found_by_all(replication: Option<&Replication>, level: FeatureLevel) -> Option<u64> {
-    let replicas = &replication.filter(|_| !OldRule::FoundInSyncOnly.holds_at(level))?.replicas;
-    let reports = replicas.iter().filter_map(|replica| report(&replica.internal.observed));
-    Some(reports.map(|seen| seen.found).fold(0, u64::saturating_add))
-}
-
-/// Returns the integrity in the last report about a copy.
-pub(crate) fn report(observed: &Option<VolumeObserved>) -> Option<&IntegrityReport> {
-    observed.as_ref()?.integrity.as_ref()
+/// Returns `None` without a mirror.
+fn found_by_all(replicas: ReplicaSet<'_>, level: FeatureLevel) -> Option<u64> {
+    replicas.mirror().filter(|_| !OldRule::FoundInSyncOnly.holds_at(level))?;
+    Some(
+        replicas.all().filter_map(ReplicaView::integrity).map(|seen| seen.found).fold(0, u64::saturating_add),
+    )
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -8,7 +8,6 @@ use crate::dataset::DatasetRef;
 use crate::ids::{Incarnation, NodeName, Revision, Timestamp, VolumeId};
 use crate::node::{Node, Problem};
 use crate::refusal::RefusalKind;
-
 use crate::snapshot::Snapshot;
 use crate::state::State;
 use crate::trash::Trashed;

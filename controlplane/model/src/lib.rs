@@ -61,6 +61,7 @@ mod replica_view;
 mod revert;
 mod space_use;
 mod spec;
+mod sufficiency;
 mod verification;
 
 pub use apply::RenameRefusal;
@@ -117,6 +118,7 @@ pub use socket::SocketObserved;
 pub use space::{CommittedSpace, OverProvisioning, Room};
 pub use space_use::SpaceUse;
 pub use state::{Change, Member, Outcome, State};
+pub use sufficiency::Need;
 pub use trash::{FormerSpec, Retention, Trash, TrashItem, TrashObserved, TrashRefusal, Trashed};
 pub use volume::{
     AllowedHosts, AnaState, Lifecycle, PathObserved, ReclaimPolicy, Tombstone, Volume, VolumeHealth,

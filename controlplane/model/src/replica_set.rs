@@ -9,6 +9,7 @@ use crate::node::Node;
 use crate::placement::Placement;
 use crate::replica_view::{ReplicaState, ReplicaView};
 use crate::replication::{Replication, Stage};
+use crate::sufficiency::{Need, suffices};
 use crate::volume::{VolumeObserved, VolumeState};
 use basalt_ids::ReplicaId;
 
@@ -21,9 +22,9 @@ pub struct ReplicaSet<'a> {
 
 /// A [`ReplicaSet`] that can be changed.
 pub(crate) struct ReplicaSetMut<'a> {
-    placement: &'a mut Placement,
-    mirror: Option<&'a mut Replication>,
-    observed: &'a mut Option<VolumeObserved>,
+    pub(crate) placement: &'a mut Placement,
+    pub(crate) mirror: Option<&'a mut Replication>,
+    pub(crate) observed: &'a mut Option<VolumeObserved>,
 }
 
 impl<'a> ReplicaSet<'a> {
@@ -75,6 +76,11 @@ impl<'a> ReplicaSet<'a> {
     pub fn placements(self) -> impl Iterator<Item = &'a Placement> {
         let listed = self.mirror.into_iter().flat_map(|set| &set.replicas).map(|replica| &replica.placement);
         listed.chain(self.mirror.is_none().then_some(self.main.placement))
+    }
+
+    /// Returns true if the replicas in the pools that `counts` accepts meet a need.
+    pub fn suffices(self, need: Need, counts: impl Fn(&Placement) -> bool) -> bool {
+        suffices(need, self.all().filter(|replica| counts(replica.placement)))
     }
 
     /// Returns the replica on this node.
@@ -132,14 +138,6 @@ impl<'a> ReplicaSet<'a> {
 }
 
 impl<'a> ReplicaSetMut<'a> {
-    pub(crate) fn new(
-        placement: &'a mut Placement,
-        mirror: Option<&'a mut Replication>,
-        observed: &'a mut Option<VolumeObserved>,
-    ) -> Self {
-        Self { placement, mirror, observed }
-    }
-
     /// Changes the record of the mirror, if there is one.
     pub(crate) fn edit_mirror(self, change: impl FnOnce(&mut Replication)) {
         if let Some(set) = self.mirror {
@@ -175,12 +173,12 @@ impl<'a> ReplicaSetMut<'a> {
         Some(&mut replica.internal.observed)
     }
 
-    /// Takes the replica on a node out of a mirrored set. Returns true if an in-sync replica is left, which
-    /// becomes the main one.
+    /// Takes the replica on a node out of a mirrored set. Returns true if the others keep the data. One of
+    /// them then becomes the main one.
     pub(crate) fn forget(self, node: &NodeName) -> bool {
         let Some(set) = self.mirror else { return false };
         set.remove(|replica| replica.node() == node);
-        let Some(member) = set.members().next() else { return false };
+        let Some(member) = set.members().next().filter(|_| !set.is_lost()) else { return false };
         self.placement.clone_from(&member.placement);
         true
     }

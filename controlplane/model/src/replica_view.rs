@@ -2,8 +2,8 @@
 //! about replicas.
 
 use crate::{
-    Bytes, Drain, IntegrityReport, Lifecycle, Node, Placement, Problem, Replica, ReplicaId, ReplicaRole,
-    Replication, SetVersion, Snapshot, Volume, VolumeHealth, VolumeObserved, VolumeState,
+    Bytes, Drain, IntegrityReport, Lifecycle, Need, Node, Placement, Problem, Replica, ReplicaId,
+    ReplicaRole, Replication, SetVersion, Snapshot, Volume, VolumeHealth, VolumeObserved, VolumeState,
 };
 
 /// One replica of a [`ReplicaSet`](crate::ReplicaSet).
@@ -171,7 +171,6 @@ impl Node {
             (docs/operate/disks.md)";
         let drained =
             |placement: &&Placement| placement.node == self.name && self.is_drained(&placement.pool);
-
         let of_volume = |volume: &Volume| match volume.placements().find(drained) {
             Some(_) => outage(&volume.state).or_else(|| volume.replicas().obstacle(self)),
             None => match &volume.state {
@@ -196,7 +195,7 @@ impl Node {
     fn lacks_successor(&self, volume: &Volume) -> bool {
         self.drains.contains(&Drain::Targets)
             && volume.placement.node == self.name
-            && volume.in_sync_count() < 2
+            && !volume.replicas().suffices(Need::Redundancy(2), |_| true)
     }
 }
 

@@ -5,6 +5,8 @@ use crate::ids::{Bytes, Epoch, NodeName, PoolName, RunningTime, VolumeName};
 use crate::node::Problem;
 use crate::placement::{NoFit, Placement};
 use crate::refusal::RefusalKind;
+use crate::replica_view::ReplicaView;
+use crate::sufficiency::{Need, suffices};
 use crate::volume::{VolumeHealth, VolumeObserved};
 pub use basalt_desired::LinkKey;
 use basalt_desired::{
@@ -219,7 +221,8 @@ impl Replication {
     /// replica is refused, because it would drop replicas that still have every write.
     pub(crate) fn asked_by<'a>(&self, mirror: &'a MirrorReport) -> Option<&'a BTreeSet<ReplicaId>> {
         let request = mirror.request.as_ref()?;
-        let exists = request.members.iter().any(|id| self.get(*id).is_some_and(|replica| !replica.is_lost()));
+        let asked = request.members.iter().filter_map(|id| self.get(*id));
+        let exists = suffices(Need::Write, asked.map(|it| ReplicaView { in_sync: true, ..it.view(None) }));
         let current =
             request.from == self.set_version || basalt_clock::planted!("failover-request-not-compared");
         (exists && current).then_some(&request.members)
@@ -326,9 +329,19 @@ impl Replication {
         }
     }
 
-    /// Returns true if the loss of all members is reported or declared.
+    /// Returns true if the replicas that `counts` accepts meet a need.
+    pub(crate) fn suffices(&self, need: Need, counts: impl Fn(&Replica) -> bool) -> bool {
+        suffices(need, self.replicas.iter().filter(|replica| counts(replica)).map(|it| it.view(self.target)))
+    }
+
+    /// Returns true if the loss of the data is reported or declared.
     pub(crate) fn is_lost(&self) -> bool {
-        self.members().all(Replica::is_lost)
+        !self.suffices(Need::Keep, |_| true)
+    }
+
+    /// Returns true if the replicas that are in service can serve hosts and rebuilds.
+    pub(crate) fn can_serve(&self) -> bool {
+        self.suffices(Need::Serve, |_| true)
     }
 }
 

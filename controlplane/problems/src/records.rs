@@ -1,7 +1,7 @@
 //! State of the control plane, as the rules read it.
 
 use basalt_client::{MemberInfo, MemberRole};
-use basalt_model::{ClusterId, Node, NodeName, Placement, Replication, Snapshot, Volume, VolumeState};
+use basalt_model::{ClusterId, Need, Node, NodeName, Placement, ReplicaSet, Snapshot, Volume, VolumeState};
 
 use crate::{Finding, Subject, data, nodes};
 
@@ -35,19 +35,15 @@ impl Records<'_> {
     /// Names the volumes and snapshots that have an in-sync replica in the chosen pools, and none in service
     /// elsewhere. Also names the snapshots that wait for a repair from there.
     pub fn only_copies(&self, is_here: impl Fn(&Placement) -> bool) -> Vec<String> {
-        let is_alone = |state: &VolumeState, at: &Placement, set: Option<&Replication>| match set {
-            _ if matches!(state, VolumeState::Creating | VolumeState::Deleting) => false,
-            None => is_here(at),
-            Some(set) => {
-                set.members().any(|it| is_here(&it.placement))
-                    && set.online_members().all(|it| is_here(&it.placement))
-            }
+        let is_alone = |state: &VolumeState, set: ReplicaSet<'_>| {
+            !matches!(state, VolumeState::Creating | VolumeState::Deleting)
+                && set.members().any(|it| is_here(it.placement))
+                && !set.suffices(Need::Serve, |at| !is_here(at))
         };
-        let volumes =
-            self.volumes.iter().filter(|it| is_alone(&it.state, &it.placement, it.replication.as_ref()));
+        let volumes = self.volumes.iter().filter(|it| is_alone(&it.state, it.replicas()));
         let snapshots = self.snapshots.iter().filter(|it| it.import.is_none());
         let snapshots = snapshots.filter_map(|it| {
-            if is_alone(&it.state, &it.placement, it.replication.as_ref()) {
+            if is_alone(&it.state, it.replicas()) {
                 return Some(format!("snapshot {}", it.name));
             }
             let is_awaited =

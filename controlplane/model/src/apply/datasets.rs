@@ -1,4 +1,4 @@
-//! Changes that are the same for volumes and snapshots. They keep the index and the derived fields up to date.
+//! Changes that are the same for volumes and snapshots. They also update the index and derived fields.
 
 use super::Context;
 use crate::dataset::{Dataset, DatasetMut};

@@ -8,7 +8,6 @@ use crate::node::{DiskObserved, Node, NodeObserved, NodeSpec, PoolObserved, Pool
 use crate::old_levels::OldRule;
 use crate::placement::Placement;
 use crate::refusal::Refusal;
-
 use crate::state::State;
 use crate::trash::Trashed;
 use crate::volume::Tombstone;

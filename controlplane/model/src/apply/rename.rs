@@ -12,9 +12,7 @@ use crate::command::Receipt;
 use crate::dataset::DatasetMut;
 use crate::ids::{NodeName, PoolName, VolumeId};
 use crate::node::Node;
-
 use crate::refusal::Refusal;
-
 use crate::state::State;
 use crate::trash::Trashed;
 use crate::volume::{Lifecycle, VolumeObserved};

@@ -11,7 +11,8 @@ use crate::replication::{Links, Replica, Replication, Stage};
 use crate::scheduler::{Decision, Step};
 use crate::space::CommittedSpace;
 use crate::state::State;
-use crate::volume::{Lifecycle, Volume, VolumeObserved};
+use crate::sufficiency::Need;
+use crate::volume::{Volume, VolumeObserved};
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 
@@ -155,7 +156,7 @@ impl State {
         self.needs_mirror(volume)
             && volume.replication.is_none()
             && self.usable(&volume.placement).is_ok()
-            && !matches!(volume.lifecycle, Lifecycle::Deleting(_))
+            && !volume.is_going()
             && volume.observed.as_ref().is_some_and(steady)
             && self.snapshots_to_take(volume).next().is_none()
     }
@@ -243,9 +244,10 @@ impl State {
     /// Returns true if a replica is the last in-sync one beside those on nodes that count as down.
     fn covers_released(&self, id: VolumeId, replica: ReplicaId) -> bool {
         let Some(set) = self.replication(id) else { return false };
-        let stays = |member: &&Replica| !member.is_lost() && !self.counts_as_down(member.node());
-        set.members().any(|member| self.counts_as_down(member.node()))
-            && set.members().filter(stays).map(|member| member.id).eq([replica])
+        let stays = |member: &Replica| !self.counts_as_down(member.node());
+        set.members().any(|member| !stays(member))
+            && set.suffices(Need::Keep, stays)
+            && !set.suffices(Need::Keep, |other| other.id != replica && stays(other))
     }
 
     /// Returns true if a replica can be removed safely. Only a target drops its members, and a restore needs
@@ -258,7 +260,7 @@ impl State {
         }
         replication.target.is_none()
             && !self.covers_released(id, replica.id)
-            && replication.members().any(|other| other.id != replica.id && !other.is_lost())
+            && replication.suffices(Need::Keep, |other| other.id != replica.id)
             && (replica.is_lost() || self.restoring(id, replica.node()).is_none())
     }
 }

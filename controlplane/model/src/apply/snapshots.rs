@@ -150,7 +150,6 @@ impl State {
         let is_internal = !OldRule::BackupSnapshotsInTrash.holds_at(self.level) && snapshot.is_internal();
         let retention = self.retention(Some(self.retention_of(&snapshot.volume, snapshot.source)))?;
         let retention = retention.filter(|_| snapshot.import.is_none() && !is_internal);
-
         let restoring = snapshot.placements().find_map(|placement| self.restoring(id, &placement.node));
         if let Some(volume) = restoring {
             let (snapshot, volume) = (name.clone(), volume.name.clone());

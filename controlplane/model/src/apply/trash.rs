@@ -2,19 +2,18 @@
 
 use super::Context;
 use super::expendable::Displaced;
-use crate::dataset::{Dataset, DatasetRef};
-
 use crate::command::{CreateSnapshot, CreateVolume, Receipt};
+use crate::dataset::{Dataset, DatasetRef};
 use crate::ids::{Bytes, NodeName, Revision, RunningTime, VolumeId};
 use crate::node::PoolObserved;
 use crate::old_levels::OldRule;
 use crate::placement::{Demand, Placement};
 use crate::refusal::Refusal;
 use crate::replication::{Replica, Stage};
-
 use crate::snapshot::Snapshot;
 use crate::space::{self, CommittedSpace, Room};
 use crate::state::{Change, State};
+use crate::sufficiency::Need;
 use crate::trash::{Retention, TrashObserved, TrashRefusal, Trashed};
 use crate::volume::{Lifecycle, Tombstone, Volume, VolumeObserved, VolumeSpec};
 use std::collections::BTreeMap;
@@ -37,7 +36,7 @@ impl State {
         let replicas = dataset.replicas;
         let exists = |replica: &Replica| replica.internal.provisioned && !replica.is_lost();
         let has_data = match replicas.mirror() {
-            Some(set) => replicas.stage() != Stage::Forming && set.members().any(exists),
+            Some(set) => replicas.stage() != Stage::Forming && set.suffices(Need::Keep, exists),
             None if replicas.is_lost(self.nodes.get(&replicas.main().placement.node)) => {
                 return self.forget(context, dataset.tombstone(cluster));
             }

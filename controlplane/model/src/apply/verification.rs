@@ -11,7 +11,6 @@ use crate::old_levels::{self, OldRule};
 use crate::placement::Placement;
 use crate::replication::{LinkKey, Replica, ReplicaInternal, Replication, Stage};
 use crate::state::{Dropped, State};
-
 use basalt_clock::{mark, planted};
 use basalt_desired::{HostAccess, ReplicaRole, UnlistedReplica};
 use basalt_ids::ReplicaId;

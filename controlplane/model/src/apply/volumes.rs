@@ -14,7 +14,6 @@ use crate::replication::{ReplicaRefusal, Replication};
 use crate::state::State;
 use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeSpec, VolumeState};
 use basalt_desired::LimitsError;
-
 use std::ops::RangeInclusive;
 
 /// Maximum size of a volume.
@@ -358,7 +357,10 @@ impl State {
         id: VolumeId,
         generation: u64,
     ) -> Result<Receipt, Refusal> {
-        let is_confirmed = |dataset: &DatasetRef<'_>| matches!(dataset.lifecycle, Lifecycle::Deleting(it) if it.node == *node && it.generation == generation);
+        let is_confirmed = |dataset: &DatasetRef<'_>| match dataset.lifecycle {
+            Lifecycle::Deleting(tombstone) => tombstone.node == *node && tombstone.generation == generation,
+            _ => false,
+        };
         if let Some(dataset) = self.dataset(id).filter(is_confirmed) {
             let receipt =
                 if dataset.is_snapshot() { Receipt::Snapshot { id } } else { Receipt::Volume { id } };

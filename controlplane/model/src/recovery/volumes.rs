@@ -15,6 +15,7 @@ use crate::placement::Placement;
 use crate::provenance::Role;
 use crate::replication::{LinkKey, Links, Replica, Replication, Stage};
 use crate::snapshot::Snapshot;
+use crate::sufficiency::Need;
 use crate::trash::Retention;
 use crate::volume::{Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeSpec, VolumeState};
 use basalt_clock::planted;
@@ -274,8 +275,10 @@ impl Recovery<'_> {
             && unlisted.is_none()
             && sizes.len() == members.len()
             && evidence.replicas().all(|replica| !replica.damaged);
+        let is_found = |it: &Replica| evidence.places.get(it.node()).is_some_and(|at| at.found.is_some());
+        let has_data = replication.suffices(Need::Keep, is_found);
         let verdict = match () {
-            () if !existed || (!sizes.is_empty() && (is_snapshot || is_whole)) => RecoveryOutcome::Recovered,
+            () if !existed || (has_data && (is_snapshot || is_whole)) => RecoveryOutcome::Recovered,
             () if is_snapshot || evidence.copies().next().is_none() => RecoveryOutcome::DataMissing,
             () => RecoveryOutcome::NeedsChoice,
         };

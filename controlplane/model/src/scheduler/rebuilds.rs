@@ -7,6 +7,7 @@ use crate::placement::Demand;
 use crate::replication::Replica;
 use crate::space;
 use crate::state::State;
+use crate::sufficiency::Need;
 use crate::volume::Volume;
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
@@ -85,8 +86,9 @@ impl Review<'_> {
         let Some(target) = replication.target_replica() else { return };
         // A replica that is not retained is rebuilt too while redundancy is short, or no replacement is
         // found.
+        let count = volume.spec.replicas.into();
         let lacks_redundancy =
-            replication.online_members().count().min(retained.len()) < volume.spec.replicas.into();
+            retained.len() < count || !replication.suffices(Need::Redundancy(count), |_| true);
         let mut copies =
             replication.replicas.iter().filter(|replica| replica.role != ReplicaRole::OutOfSync).count();
         // A failing rebuild may be waiting for the vote of another replica, which needs a session to give it

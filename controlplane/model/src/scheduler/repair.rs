@@ -7,11 +7,11 @@ use super::timers::{Condition, back_off};
 use super::{RECHECK_DELAY, Review, Step};
 use crate::compose::new_id;
 use crate::ids::{Bytes, Epoch, NodeName, PoolName, RunningTime};
-use crate::integrity;
 use crate::node::Problem;
 use crate::placement::{Demand, NoFit, Placement, Request, Selector, Spread};
 use crate::replication::{Replica, ReplicaPolicy, Stage};
 use crate::snapshot::Snapshot;
+use crate::sufficiency::Need;
 use crate::volume::{Lifecycle, Volume, VolumeHealth};
 use basalt_clock::planted;
 use basalt_desired::{IntegrityReport, ReplicaRole};
@@ -64,7 +64,7 @@ impl Review<'_> {
         let retained = self.retained(&goal);
         if volume.lifecycle != Lifecycle::Active && replication.target.is_none() {
             // A released volume gets a target only while its replicas need repair.
-            if replication.online_members().next().is_some() {
+            if replication.can_serve() {
                 self.remove(Replica::is_lost);
             }
             let stays = |replica: &Replica| replica.role.is_member() && retained.contains(&replica.id);
@@ -389,8 +389,7 @@ impl Review<'_> {
     pub(super) fn remove(&mut self, is_surplus: impl Fn(&Replica) -> bool) {
         let (state, id, replicas) = (self.state, self.id, &self.replication.replicas);
         let is_volume = state.volumes.contains_key(&id);
-        let is_bad =
-            |replica: &Replica| integrity::report(&replica.internal.observed).is_some_and(|it| it.bad > 0);
+        let is_bad = |replica: &Replica| replica.view(None).integrity().is_some_and(|it| it.bad > 0);
         let saves = is_volume && replicas.iter().any(is_bad) && !planted!("mixed-damaged-source-deleted");
         for replica in replicas.iter().filter(|it| is_surplus(it) && state.may_remove(id, it.id)) {
             let is_needed = self.may_have_only_good_block(replica, &is_surplus);
@@ -427,13 +426,12 @@ impl Review<'_> {
 
     /// Returns true if the retained replicas alone give full redundancy.
     pub(super) fn is_fully_redundant(&self, goal: &Goal<'_>, retained: &[ReplicaId]) -> bool {
-        let is_healthy = |member: &&Replica| {
+        self.replication.suffices(Need::Redundancy(goal.count), |member| {
             retained.contains(&member.id)
                 && self.is_available(member)
                 && member.failure.is_none()
                 && !self.state.counts_as_down(member.node())
-        };
-        self.replication.members().filter(is_healthy).count() >= goal.count
+        })
     }
 
     /// Returns true if a replica is online and its daemon is responsive.
@@ -449,7 +447,7 @@ impl Review<'_> {
 
 /// Returns the last report of a replica's bad blocks. A new replica shows none until it has counted them.
 fn counted(copy: &Replica) -> Option<&IntegrityReport> {
-    integrity::report(&copy.internal.observed).filter(|report| report.unverified.is_some() || report.bad > 0)
+    copy.view(None).integrity().filter(|report| report.unverified.is_some() || report.bad > 0)
 }
 
 /// Returns true if each bad block of a report is bad in `copy` too. Beyond the listed offsets, counts decide.

@@ -11,9 +11,10 @@ use crate::dataset::DatasetRef;
 use crate::disks::ReplacementStage;
 use crate::node::Node;
 use crate::placement::Placement;
-use crate::replication::{Replica, Replication};
+use crate::replication::Replica;
 use crate::snapshot::Snapshot;
 use crate::state::State;
+use crate::sufficiency::Need;
 use crate::trash::Trashed;
 use crate::volume::Volume;
 use basalt_desired::ReplicaRole;
@@ -52,7 +53,7 @@ impl State {
             return Some(ReplacementStage::Creating);
         }
         let is_sole = |it: &DatasetRef<'_>| {
-            it.replicas.mirror().is_none_or(|known| self.others(known, at).next().is_none())
+            !it.replicas.suffices(Need::Serve, |other| other != at && self.stays(other))
         };
         let sole = self.datasets_in(at).filter(is_sole).chain(self.unlisted_in(at));
         let mut names: Vec<_> = sole
@@ -90,13 +91,11 @@ impl State {
     /// Returns the names of the trash entries that only a pool holds, and of the replicas that are on their
     /// way to its trash. A pool that was declared lost has none.
     fn sole_trash_in(&self, pool: &Placement) -> impl Iterator<Item = &str> {
-        let is_elsewhere = move |copy: &Replica| {
-            copy.placement != *pool && self.stays(&copy.placement) && self.is_in_service(&copy.placement)
-        };
+        let is_elsewhere = move |at: &Placement| at != pool && self.stays(at) && self.is_in_service(at);
         let is_sole = move |entry: &&Trashed| {
             entry.purge.is_none()
                 && entry.placement_on(&pool.node) == pool
-                && !entry.replicas().mirror().is_some_and(|copies| copies.members().any(is_elsewhere))
+                && !entry.replicas().suffices(Need::Keep, is_elsewhere)
         };
         let dropped = self.dropped.get(&pool.node).into_iter().flat_map(|all| all.values());
         let saved =
@@ -108,17 +107,6 @@ impl State {
 
     fn datasets_in(&self, pool: &Placement) -> impl Iterator<Item = DatasetRef<'_>> {
         self.datasets_on(&pool.node).filter(move |one| !one.is_going() && one.replicas.at(pool).is_some())
-    }
-
-    /// Returns the in-sync replicas in service outside of a pool, without those whose own disk is replaced.
-    fn others<'a>(
-        &self,
-        replication: &'a Replication,
-        pool: &Placement,
-    ) -> impl Iterator<Item = &'a Replica> {
-        replication
-            .online_members()
-            .filter(move |member| member.placement != *pool && self.stays(&member.placement))
     }
 
     /// Returns true unless a pool is being emptied for the replacement of its disk.
@@ -153,7 +141,7 @@ impl Review<'_> {
         if !state.is_clearing(&replica.placement) {
             return false;
         }
-        let is_sound = |other: &&Replica| {
+        let is_sound = |other: &Replica| {
             other.role == ReplicaRole::InSync
                 && other.failure.is_none()
                 && state.is_in_service(&other.placement)
@@ -161,14 +149,14 @@ impl Review<'_> {
                 && !state.distrusts(&other.placement)
         };
         let own = &replica.placement;
+        let is_other = |other: &Replica| other.placement != *own && self.is_available(other);
         if !(replica.role.is_member() && replica.is_online()) {
-            return state.others(self.replication, own).any(|other| self.is_available(other));
+            return self.replication.suffices(Need::Serve, |it| is_other(it) && state.stays(&it.placement));
         }
         // Of two pools that are being cleared, the first counts on the second. Else each would wait for ever.
-        let remains = |at: &Placement| at != own && (state.stays(at) || at > own);
-        let others = self.replication.online_members().filter(|other| remains(&other.placement));
-        others.filter(|other| self.is_available(other)).filter(is_sound).count()
-            >= count.saturating_sub(1).max(1)
+        let remains = |at: &Placement| state.stays(at) || at > own;
+        self.replication
+            .suffices(Need::Spare(count), |it| is_other(it) && remains(&it.placement) && is_sound(it))
     }
 
     /// Removes the copies of a snapshot that make way for the replacement of their disk. A copy beside a

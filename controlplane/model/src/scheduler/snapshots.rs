@@ -9,6 +9,7 @@ use crate::placement::{Placement, Selector};
 use crate::replication::{Replica, Replication};
 use crate::snapshot::Snapshot;
 use crate::state::State;
+use crate::sufficiency::Need;
 use crate::volume::Volume;
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
@@ -31,7 +32,7 @@ impl Review<'_> {
         if self.clear_snapshot(snapshot) {
             return;
         }
-        let has_source = copies.online_members().next().is_some();
+        let has_source = copies.can_serve();
         for copy in copies.replicas.iter().filter(|copy| !copy.role.is_member()) {
             // Snapshot replicas bypass the rebuild queue: each node queues its own.
             let possible = has_source && self.has_room(copy, snapshot.demand());
@@ -66,13 +67,15 @@ impl Review<'_> {
         let retained = if is_stalled { self.retained(&goal) } else { Vec::new() };
         let is_redundant = is_stalled && self.is_fully_redundant(&goal, &retained);
         let follows = |copy: &Replica| source.at(&copy.placement).is_some();
-        let holders = copies.members().filter(|holder| follows(holder) && self.is_available(holder)).count();
+        let counts = |holder: &Replica| follows(holder) && self.is_available(holder);
+        let is_held = copies.suffices(Need::Serve, counts);
+        let is_complete = copies.suffices(Need::Redundancy(goal.count), counts);
         let lacks = |replica: &&Replica| !replica.is_lost() && copies.at(&replica.placement).is_none();
         let needs_slot = source.replicas.iter().any(|replica| lacks(&replica));
         let evicted = self.copy_to_evict(|copy| !follows(copy)).filter(|_| needs_slot);
         let in_the_way = |copy: &Replica| {
             let takes_node = source.on(copy.node()).is_some_and(|replica| !(is_stalled && replica.is_lost()));
-            (takes_node && holders > 0) || evicted == Some(copy.id)
+            (takes_node && is_held) || evicted == Some(copy.id)
         };
         let kept = self.kept_for_clones(|copy| !follows(copy) && !in_the_way(copy));
         let state = self.state;
@@ -84,7 +87,7 @@ impl Review<'_> {
             false if kept.contains(&copy.id) => false,
             false if retained.contains(&copy.id) => in_the_way(copy),
             false if is_redundant => true,
-            false => !copy.role.is_member() || copy.is_lost() || holders >= count.into() || in_the_way(copy),
+            false => !copy.role.is_member() || copy.is_lost() || is_complete || in_the_way(copy),
         });
         let lacking: Vec<&Placement> =
             source.replicas.iter().filter(lacks).map(|replica| &replica.placement).collect();
@@ -144,7 +147,7 @@ impl Review<'_> {
     fn copy_to_evict(&self, may_go: impl Fn(&Replica) -> bool) -> Option<ReplicaId> {
         let copies = self.replication;
         if copies.replicas.len() < ReplicaId::PER_VOLUME_MAX
-            || !copies.members().any(|holder| !may_go(holder) && self.is_available(holder))
+            || !copies.suffices(Need::Serve, |holder| !may_go(holder) && self.is_available(holder))
         {
             return None;
         }
