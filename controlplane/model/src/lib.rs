@@ -50,9 +50,9 @@ mod health;
 mod import;
 mod index;
 mod integrity;
+mod merge;
 mod old_levels;
 mod origin;
-mod provenance;
 mod recorded_claim;
 mod release_0_3;
 mod replica_count;
@@ -62,7 +62,6 @@ mod revert;
 mod space_use;
 mod spec;
 mod sufficiency;
-mod verification;
 
 pub use apply::RenameRefusal;
 pub use attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};

@@ -14,14 +14,19 @@ impl State {
     /// Puts a volume or snapshot into service, and tells its nodes.
     pub(super) fn insert(&mut self, context: &mut Context<'_>, dataset: Dataset) {
         let id = dataset.get().id;
-        self.index.note(dataset.get(), Listing::Add);
-        match dataset {
-            Dataset::Volume(volume) => drop(self.volumes.insert(id, *volume)),
-            Dataset::Snapshot(snapshot) => drop(self.snapshots.insert(id, *snapshot)),
-        }
+        self.list(dataset);
         self.note_modified(context, id);
         self.refresh(context, id);
         self.mark_desired_changed(context, id);
+    }
+
+    /// Adds a volume or snapshot to its table and to the index.
+    pub(crate) fn list(&mut self, dataset: Dataset) {
+        self.index.note(dataset.get(), Listing::Add);
+        match dataset {
+            Dataset::Volume(volume) => drop(self.volumes.insert(volume.id, *volume)),
+            Dataset::Snapshot(snapshot) => drop(self.snapshots.insert(snapshot.id, *snapshot)),
+        }
     }
 
     /// Removes a volume or snapshot whose data is gone, or that goes into the trash.

@@ -4,16 +4,16 @@
 use super::Context;
 use crate::command::Receipt;
 use crate::ids::{Bytes, NodeName, SnapshotName, VolumeId, VolumeName};
+use crate::merge::{check_choice, check_newest};
 use crate::node::Problem;
 use crate::old_levels::OldRule;
 use crate::placement::Placement;
 use crate::refusal::Refusal;
-use crate::replication::{Replica, ReplicaRefusal, Replication, Stage};
+use crate::replication::ReplicaRefusal;
 use crate::snapshot::Snapshot;
 use crate::state::State;
-use crate::volume::{Lifecycle, Volume, VolumeHealth, VolumeIdentity, VolumeState};
+use crate::volume::{Lifecycle, VolumeIdentity, VolumeState};
 use basalt_clock::{mark, planted};
-use basalt_desired::Reason;
 use basalt_ids::ReplicaId;
 use std::collections::BTreeSet;
 
@@ -128,61 +128,5 @@ impl State {
             created: context.revision,
             modified: context.revision,
         }));
-    }
-}
-
-/// Checks that no earlier target may still acknowledge writes: all members are lost, or all replicas are
-/// fenced.
-fn check_choice(volume: &Volume, replication: &Replication, chosen: &Replica) -> Result<(), String> {
-    let node = chosen.node();
-    let in_doubt =
-        replication.internal.stage == Stage::Verifying && replication.newest_set(volume.epoch).is_err();
-    let is_fenced = |replica: &Replica| {
-        replica.internal.observed.as_ref().is_some_and(|seen| seen.generation == volume.generation)
-    };
-    let may_serve = |replica: &&Replica| {
-        !replica.is_lost() && if in_doubt { !is_fenced(replica) } else { replica.role.is_member() }
-    };
-    if let Some(member) = replication.online_members().next().filter(|_| !in_doubt) {
-        return Err(format!("the replica on node {} is in sync, so nothing is lost", member.node()));
-    }
-    if let Some(other) = replication.replicas.iter().find(may_serve) {
-        let Placement { node, pool } = &other.placement;
-        return Err(format!(
-            "the replica on node {node} may hold newer data, and hosts may still write to it. Bring it back. If it is permanently lost, \
-                 switch the node off and run kubectl basalt abandon-node {node} --disks-are-lost, or abandon-pool for pool {pool}"
-        ));
-    }
-    // A replica that only lacks space for its rebuild can serve.
-    let lacks_room = matches!(&chosen.health, VolumeHealth::Unavailable { reason, .. } if reason == Reason::PoolFull.as_str());
-    if !(chosen.is_intact() || (lacks_room && chosen.internal.provisioned)) {
-        return Err(format!(
-            "the replica on node {node} is not in service; bring it back, or choose another"
-        ));
-    }
-    let was_whole = |replica: &&Replica| replica.is_intact() && replica.in_sync_until.is_some();
-    if let Some(other) =
-        replication.replicas.iter().find(was_whole).filter(|_| !in_doubt && chosen.in_sync_until.is_none())
-    {
-        return Err(format!(
-            "the replica on node {node} was never complete; choose the one on node {}",
-            other.node()
-        ));
-    }
-    Ok(())
-}
-
-/// Checks that no replica in service was in sync for longer.
-fn check_newest(volume: &Volume, replication: &Replication, chosen: &Replica) -> Result<(), String> {
-    let until = |replica| replication.last_membership(replica, volume.epoch);
-    let in_service = replication.replicas.iter().filter(|replica| replica.is_intact());
-    let newest = in_service.filter_map(|replica| Some((until(replica)?, replica.node()))).max();
-    match newest
-        .filter(|(version, _)| Some(*version) > until(chosen) && !planted!("failover-older-copy-accepted"))
-    {
-        Some((version, node)) => Err(format!(
-            "the replica on node {node} is newer: it was in sync until set version {version}. Choose it; the others go to the trash"
-        )),
-        None => Ok(()),
     }
 }

@@ -5,6 +5,7 @@ use crate::command::{FeatureLevel, Receipt, ReportNode};
 use crate::desired::addresses;
 use crate::ids::{InstanceId, NodeName, ObjectUid, VolumeId};
 use crate::index::edit;
+use crate::merge::Evidence;
 use crate::node::{Liveness, Node, NodeSpec};
 use crate::old_levels::{self, OldRule};
 use crate::refusal::{Field, Limited, Refusal, Rule};
@@ -231,7 +232,7 @@ impl State {
             self.report_trash(context, &report.node, id, seen);
         }
         for (id, copy) in changed.newer {
-            self.adopt_newer(context, id, &copy);
+            self.merge(context, &Evidence::reported(id, &copy));
         }
         Ok(Receipt::Done)
     }
@@ -299,7 +300,8 @@ impl State {
             .collect();
         let trash = self.trash_changes(&report.node, &report.trash);
         let space = self.space_changes(&report.node, &report.space);
-        let newer = self.newer_copies(&report.node, &report.newer);
+        let mut newer = report.newer.clone();
+        newer.retain(|id, copy| self.lags(&report.node, &Evidence::reported(*id, copy)));
         if observed.is_none()
             && volumes.is_empty()
             && trash.is_empty()

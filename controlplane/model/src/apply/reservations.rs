@@ -26,7 +26,7 @@ impl State {
 
     /// Clears the reservation of a released volume: no host could connect to it, and its former hosts must
     /// not lock out its next users.
-    pub(super) fn reset_reservation(&mut self, volume: VolumeId, generation: u64) {
+    pub(crate) fn reset_reservation(&mut self, volume: VolumeId, generation: u64) {
         if !OldRule::NoReservations.holds_at(self.level) {
             let new = Reservation { life: generation, ..Reservation::default() };
             self.reservations.insert(volume, new);

@@ -1,23 +1,19 @@
-//! Verification of in-sync sets after a recovery of the control plane. The recovered state may be older than
-//! the disks, so each replicated volume loses its target and enters `Stage::Verifying`. Replicas that only
-//! the nodes know are added to the list. Verification ends when the newest stored set is certain, or when a
-//! person chooses a replica.
+//! Verification of in-sync sets after a recovery of the control plane. Each replicated volume loses its target
+//! and stays in `Stage::Verifying` until the newest stored set is certain, or a person chooses a replica.
 
 use super::Context;
 use crate::dataset::DatasetRef;
-use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
+use crate::ids::{Bytes, NodeName, VolumeId};
 use crate::index::edit;
+use crate::merge::GENERATION_JUMP;
 use crate::old_levels::{self, OldRule};
 use crate::placement::Placement;
 use crate::replication::{LinkKey, Replica, ReplicaInternal, Replication, Stage};
-use crate::state::{Dropped, State};
+use crate::state::State;
 use basalt_clock::{mark, planted};
 use basalt_desired::{HostAccess, ReplicaRole, UnlistedReplica};
 use basalt_ids::ReplicaId;
 
-/// Generations that a recovery skips. Each removed replica raises the generation, and a node refuses a lower
-/// one than it has seen.
-const GENERATION_JUMP: u64 = 1 << 20;
 /// Replica ids that a recovery skips, as the lost members may have issued some.
 const ID_JUMP: u32 = 1 << 10;
 
@@ -46,33 +42,6 @@ impl State {
             replication.internal.last_id += ID_JUMP;
         });
         self.raise_generation(context, id, GENERATION_JUMP);
-    }
-
-    /// Returns a replica that a node has reported and the state does not list, if it can be handled now.
-    pub(crate) fn unlisted(&self, id: VolumeId, node: &NodeName) -> Option<(Placement, &UnlistedReplica)> {
-        let volume = self.volumes.get(&id).filter(|volume| !volume.is_going())?;
-        let found = self.nodes.get(node)?.observed.unlisted.get(&id)?;
-        let placement = Placement { node: node.clone(), pool: PoolName::new(&found.pool).ok()? };
-        // A tombstone from after the last recovery deletes any replica that the node has.
-        let saves = |dropped: &Dropped| {
-            dropped.saved_as.is_some() && dropped.tombstone.generation + GENERATION_JUMP > volume.generation
-        };
-        let dropped = self.dropped.get(node).and_then(|dropped| dropped.get(&id));
-        if dropped.is_some_and(|dropped| saves(dropped) || dropped.replica >= Some(found.id)) {
-            return None;
-        }
-        let Some(replication) = &volume.replication else { return Some((placement, found)) };
-        let is_due = match (replication.internal.stage, replication.on(node)) {
-            _ if replication.get(found.id).is_some() => false,
-            (Stage::Verifying, Some(listed)) => listed.id < found.id,
-            (Stage::Verifying, None) => {
-                replication.replicas.len() < ReplicaId::PER_VOLUME_MAX
-                    || replication.replicas.iter().any(Replica::is_lost)
-            }
-            (_, Some(listed)) => listed.placement == placement && self.may_remove(id, listed.id),
-            (_, None) => true,
-        };
-        is_due.then_some((placement, found))
     }
 
     /// Adopts a replica that only its node knows. While the set is unverified, its record counts as evidence;

@@ -4,18 +4,16 @@
 //! The new state serves no replica and deletes no volume. In-sync sets are verified by the running cluster,
 //! as after any recovery.
 
-mod evidence;
 mod nodes;
 mod volumes;
 
 use crate::command::FeatureLevel;
-use crate::ids::{
-    ClusterId, HostNqn, Incarnation, InvalidName, NodeName, ObjectUid, Revision, Timestamp, VolumeId,
-};
+use crate::ids::{ClusterId, Incarnation, InvalidName, NodeName, Revision, Timestamp, VolumeId};
+use crate::merge::Evidence;
+pub use crate::merge::Object;
 use crate::node::{NodeSpec, PoolSpec};
 use crate::replication::LinkKey;
 use crate::state::State;
-use crate::volume::VolumeSpec;
 use basalt_desired::NamedDisks;
 pub use basalt_desired::{Inventory, PoolDisks};
 use serde::{Deserialize, Serialize};
@@ -36,21 +34,6 @@ pub struct Request {
     pub without: BTreeSet<NodeName>,
     /// True to write the state once nothing is waited for.
     pub commit: bool,
-}
-
-/// Volume or Snapshot in Kubernetes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Object {
-    /// Name of the object.
-    pub name: String,
-    /// Owner of its data.
-    pub uid: ObjectUid,
-    /// Specification of a volume.
-    pub spec: Option<VolumeSpec>,
-    /// Name of a snapshot's volume.
-    pub snapshot_of: Option<String>,
-    /// Nodes of the hosts that are attached, or may be.
-    pub hosts: BTreeMap<HostNqn, NodeName>,
 }
 
 /// Decisions of a recovery. `kubectl basalt recover -o json` prints this.
@@ -148,7 +131,7 @@ pub fn plan(
     let state = empty_state(inventories)?;
     let plan = Plan { cluster: state.cluster, ..Plan::default() };
     let mut recovery = Recovery { state, plan, inventories, request, now, unread: BTreeSet::new() };
-    let mut all = evidence::gather(inventories, request)?;
+    let mut all = Evidence::gather(inventories, request.objects.as_ref())?;
     recovery.add_nodes(&all)?;
     // Snapshots need their volumes. Of two claims on a name the first wins.
     all.sort_by_key(|evidence| {

@@ -1,9 +1,9 @@
 //! Nodes of a recovered state, and those that the recovery waits for.
 
-use super::evidence::Evidence;
 use super::{Recovery, RecoveryError};
 use crate::cache::CacheSpec;
 use crate::ids::{DiskPath, InvalidName, NodeName, PoolName};
+use crate::merge::Evidence;
 use crate::node::{AllocationUnit, Node, NodeSpec, PoolSpec};
 use crate::space::OverProvisioning;
 use basalt_desired::{Cores, DesiredNode, Inventory};

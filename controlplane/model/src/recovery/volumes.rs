@@ -1,6 +1,5 @@
 //! Volumes and snapshots of a recovered state.
 
-use super::evidence::{Evidence, Place};
 use super::{Item, Recovery, RecoveryOutcome};
 use crate::attachment::{Attachment, Attachments};
 use crate::dataset::Dataset;
@@ -9,10 +8,9 @@ use crate::ids::{
     VolumeName,
 };
 use crate::import::Import;
-use crate::index::Listing;
 use crate::key::{Key, KeyStage};
+use crate::merge::{Evidence, Place, Role};
 use crate::placement::Placement;
-use crate::provenance::Role;
 use crate::replication::{LinkKey, Links, Replica, Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::sufficiency::Need;
@@ -84,30 +82,22 @@ impl Recovery<'_> {
     /// Returns the verdict for data that is not in use.
     fn insert(&mut self, evidence: &Evidence<'_>, data: Dataset) -> Option<RecoveryOutcome> {
         let (state, id) = (&mut self.state, evidence.id);
-        let lifecycle = match data {
-            _ if evidence.is_deleted() => {
-                // The promised retention time is unknown, so the entry is purged only when its space is
-                // needed.
-                state.trash.put(data, state.revision, self.now, Retention::MAX);
-                return Some(RecoveryOutcome::Deleted);
-            }
-            Dataset::Volume(volume) => {
-                // A reservation does not outlive an adoption, and is the state's only record of that.
-                let stored = evidence.reservation.filter(|it| it.life >= evidence.adopted).cloned();
-                let cleared = Reservation { life: evidence.adopted, ..Reservation::default() };
-                state
-                    .reservations
-                    .extend(stored.or((cleared.life > 0).then_some(cleared)).map(|it| (id, it)));
-                state.index.note(volume.dataset(), Listing::Add);
-                &state.volumes.entry(id).or_insert(*volume).lifecycle
-            }
-            Dataset::Snapshot(snapshot) => {
-                state.expendable.extend(evidence.is_expendable().then_some(id));
-                state.index.note(snapshot.dataset(), Listing::Add);
-                &state.snapshots.entry(id).or_insert(*snapshot).lifecycle
-            }
-        };
-        (*lifecycle == Lifecycle::Released).then_some(RecoveryOutcome::Released)
+        if evidence.is_deleted() {
+            // The promised retention time is unknown, so the entry is purged only when its space is needed.
+            state.trash.put(data, state.revision, self.now, Retention::MAX);
+            return Some(RecoveryOutcome::Deleted);
+        }
+        let is_released = *data.get().lifecycle == Lifecycle::Released;
+        if data.get().is_snapshot() {
+            state.expendable.extend(evidence.is_expendable().then_some(id));
+        } else if evidence.voids(evidence.reservation.unwrap_or(&Reservation::default())) {
+            // The empty reservation is the state's only record of the adoption.
+            state.reset_reservation(id, evidence.adopted);
+        } else {
+            state.reservations.extend(evidence.reservation.map(|stored| (id, stored.clone())));
+        }
+        state.list(data);
+        is_released.then_some(RecoveryOutcome::Released)
     }
 
     fn copies(&self, evidence: &Evidence<'_>, key: LinkKey) -> Result<Option<Copies>, InvalidName> {
@@ -142,17 +132,14 @@ impl Recovery<'_> {
         let Some(replication) = &mut copies.replication else { return Ok(()) };
         // Copies in a pool's trash count only if no other is committed, as after a forgotten deletion.
         let mut committed =
-            evidence.places.keys().filter_map(|node| committed_copy(evidence, replication, node));
+            evidence.places.keys().filter_map(|node| evidence.committed_copy(replication, node));
         let is_trashed = committed.all(|copy| copy.deleted);
         let is_complete =
             |copy: &FoundCopy| copy.kind == FoundKind::CopiedSnapshot && copy.deleted == is_trashed;
         for (node, place) in evidence.places.iter().filter(|(_, place)| place.found.is_some_and(is_complete))
         {
-            if replication.on(node).is_none() && self.make_room(evidence, replication) {
-                replication.add(self.placement(node, place)?, ReplicaRole::OutOfSync);
-            }
-            if let Some(copy) = replication.replicas.iter_mut().find(|copy| copy.node() == node) {
-                (copy.role, copy.internal.provisioned) = (ReplicaRole::InSync, true);
+            self.list_copy(evidence, replication, self.placement(node, place)?, true);
+            if replication.on(node).is_some() {
                 (copies.existed, copies.verdict) = (true, RecoveryOutcome::Recovered);
             }
         }
@@ -164,26 +151,32 @@ impl Recovery<'_> {
     /// they are left alone, because one of them may be the only content.
     fn add_surplus(&self, evidence: &Evidence<'_>, copies: &mut Copies) -> Result<(), InvalidName> {
         let Some(replication) = &mut copies.replication else { return Ok(()) };
-        if evidence.places.keys().all(|node| committed_copy(evidence, replication, node).is_none()) {
+        if evidence.places.keys().all(|node| evidence.committed_copy(replication, node).is_none()) {
             return Ok(());
         }
         for (node, place) in evidence.places.iter().filter(|(_, place)| place.found.is_some()) {
-            if replication.on(node).is_none() && replication.replicas.len() < ReplicaId::PER_VOLUME_MAX {
-                replication.add(self.placement(node, place)?, ReplicaRole::OutOfSync);
-            }
+            self.list_copy(evidence, replication, self.placement(node, place)?, false);
         }
         Ok(())
     }
 
-    /// Returns true if a snapshot can list one more copy. A full list drops an entry without a committed copy
-    /// in use, at best one whose node is known to have nothing.
-    fn make_room(&self, evidence: &Evidence<'_>, replication: &mut Replication) -> bool {
-        if replication.replicas.len() < ReplicaId::PER_VOLUME_MAX {
-            return true;
+    /// Lists a copy of a snapshot if there is room. A committed copy is in sync, and may displace another.
+    fn list_copy(&self, evidence: &Evidence<'_>, set: &mut Replication, at: Placement, is_committed: bool) {
+        let (node, has_room) = (at.node.clone(), set.replicas.len() < ReplicaId::PER_VOLUME_MAX);
+        if set.on(&node).is_none() && (has_room || (is_committed && self.make_room(evidence, set))) {
+            set.add(at, ReplicaRole::OutOfSync);
         }
+        if let Some(copy) = set.replicas.iter_mut().find(|copy| is_committed && *copy.node() == node) {
+            (copy.role, copy.internal.provisioned) = (ReplicaRole::InSync, true);
+        }
+    }
+
+    /// Drops an entry without a committed copy in use, at best one whose node is known to have nothing. Returns
+    /// false if there is no such entry.
+    fn make_room(&self, evidence: &Evidence<'_>, replication: &mut Replication) -> bool {
         let worth = |entry: &Replica| {
             let node = entry.node();
-            let committed = committed_copy(evidence, replication, node);
+            let committed = evidence.committed_copy(replication, node);
             let is_found = evidence.places.get(node).is_some_and(|place| place.found.is_some());
             let may_exist = is_found || self.unread.contains(node);
             let worth = (committed.is_some(), may_exist, entry.role.is_member(), entry.id);
@@ -200,21 +193,14 @@ impl Recovery<'_> {
         let links = source.map_or(Links::fresh(key), |source| source.internal.links);
         let smallest = || evidence.copies().filter_map(|copy| copy.block_size).min();
         let block_size = source.and_then(|source| source.block_size).or_else(smallest);
-        let mut replication = Replication::new(links, Stage::Running, Bytes(evidence.size()), block_size);
+        let mut replication = Replication::new(links, Stage::Running, evidence.size(), block_size);
         replication.add(best.clone(), ReplicaRole::InSync).internal.provisioned = true;
         for (node, place) in evidence.places.iter().filter(|(node, _)| **node != best.node) {
             // A copy in its pool's trash is surplus, and does not raise the number to keep.
-            let Some(copy) = place.found.filter(|copy| evidence.is_deleted() || !copy.deleted) else {
-                continue;
-            };
-            let is_committed = copy.kind == FoundKind::CopiedSnapshot;
-            let has_room = replication.replicas.len() < ReplicaId::PER_VOLUME_MAX
-                || (is_committed && self.make_room(evidence, &mut replication));
-            if !has_room {
-                continue;
+            if let Some(copy) = place.found.filter(|copy| evidence.is_deleted() || !copy.deleted) {
+                let is_committed = copy.kind == FoundKind::CopiedSnapshot;
+                self.list_copy(evidence, &mut replication, self.placement(node, place)?, is_committed);
             }
-            let role = if is_committed { ReplicaRole::InSync } else { ReplicaRole::OutOfSync };
-            replication.add(self.placement(node, place)?, role).internal.provisioned = is_committed;
         }
         let (replication, verdict) = (Some(replication), RecoveryOutcome::Recovered);
         Ok(Copies { placement: best, replication, existed: true, verdict })
@@ -249,7 +235,7 @@ impl Recovery<'_> {
         let links = kept.unwrap_or(Links::fresh(key));
         let stage = if is_snapshot { Stage::Running } else { Stage::Verifying };
         let mut replication =
-            Replication::new(links, stage, Bytes(served.unwrap_or(evidence.size())), block_size);
+            Replication::new(links, stage, served.map_or(evidence.size(), Bytes), block_size);
         // Without a desired state, it is unknown whether hosts flush.
         replication.internal.write_through = ordered.is_none_or(|ordered| ordered.write_through);
         // The state cannot list a member on an unknown node. Below its version, the verification finds it in
@@ -315,7 +301,7 @@ impl Recovery<'_> {
             && evidence.role() != Some(Role::Former);
         let in_use = served && !evidence.is_deleted() && self.state.volume_named(&name).is_none();
         let (lifecycle, uid) = self.owner(evidence, in_use)?;
-        let (spec, size) = (spec_of(evidence, &copies)?, Bytes(evidence.size()));
+        let (spec, size) = (spec_of(evidence, &copies)?, evidence.size());
         Ok(Volume {
             id: evidence.id,
             name,
@@ -333,7 +319,7 @@ impl Recovery<'_> {
                 _ => None,
             },
             epoch: Epoch::default(),
-            generation: evidence.generation(),
+            generation: evidence.generation_after(0),
             lifecycle,
             state: VolumeState::Creating,
             observed: None,
@@ -341,11 +327,7 @@ impl Recovery<'_> {
             attachments: if in_use { attachments(evidence)? } else { Attachments::default() },
             blank: false,
             claim_record: None,
-            reverts: evidence
-                .facts
-                .as_ref()
-                .and_then(|facts| facts.reverts.clone())
-                .filter(|_| !planted!("mixed-recovery-forgets-reverts")),
+            reverts: evidence.reverts().cloned(),
             scrub_request: evidence.order.and_then(|order| order.policy.scrub_request),
             integrity: None,
             created_at: self.now,
@@ -368,7 +350,7 @@ impl Recovery<'_> {
         let named = named.or_else(|| facts?.volume.clone());
         let block_size = facts.and_then(|facts| facts.block_size);
         let is_unfinished = evidence.is_import() && !copies.existed;
-        let is_internal = Snapshot::is_internal_owner(facts.and_then(|facts| facts.uid.as_ref()));
+        let is_internal = Snapshot::is_internal_owner(evidence.stored_owner());
         // The base of an unfinished import is unknown, and a restored control plane may have used a name
         // again. The operator deletes what has another name than it gave.
         if is_internal && (is_unfinished || self.state.snapshot_named(&name).is_some()) {
@@ -376,15 +358,14 @@ impl Recovery<'_> {
         }
         // Only its provenance tells a released snapshot from another, and names the owner of an import.
         let is_ordered = evidence.order.is_some() && !evidence.is_import();
-        let is_active = evidence.role().map_or(is_ordered, |role| role == Role::Active);
+        let is_active = evidence.is_active(is_ordered);
         let wanted = evidence.object.is_some() || (is_active && (is_internal || !is_unfinished));
         let in_use = wanted && self.state.snapshot_named(&name).is_none();
         let (lifecycle, uid) = self.owner(evidence, in_use)?;
-        let uid =
-            facts.filter(|_| in_use && evidence.object.is_none()).and_then(|facts| facts.uid.clone()).or(uid);
+        let uid = evidence.stored_owner().filter(|_| in_use && evidence.object.is_none()).cloned().or(uid);
         let taken = facts.and_then(|facts| facts.taken).filter(|_| !planted!("mixed-snapshots-dated-now"));
         let taken_at = taken.map_or(self.now, |(_, time)| time);
-        let (size, count) = (Bytes(evidence.size()), copies.count());
+        let (size, count) = (evidence.size(), copies.count());
         copies.replication.iter_mut().for_each(|replication| replication.internal.copies = count);
         self.add_surplus(evidence, &mut copies)?;
         // The desired state of a volume lists its snapshots, the oldest first. Their epochs were issued in
@@ -404,7 +385,7 @@ impl Recovery<'_> {
             replication: copies.replication,
             key: evidence.key().map(|key| key.id),
             epoch: Epoch::default(),
-            generation: evidence.generation(),
+            generation: evidence.generation_after(0),
             lifecycle,
             state: VolumeState::Creating,
             observed: None,
@@ -428,20 +409,10 @@ impl Copies {
     }
 }
 
-/// Returns a node's copy of a snapshot, unless it may be left from an aborted attempt.
-fn committed_copy<'a>(
-    evidence: &Evidence<'a>,
-    replication: &Replication,
-    node: &NodeName,
-) -> Option<&'a FoundCopy> {
-    let is_member = replication.on(node).is_some_and(|entry| entry.role.is_member());
-    evidence.places.get(node)?.found.filter(|copy| is_member || copy.kind == FoundKind::CopiedSnapshot)
-}
-
 /// Specification that matches the volume as it is. The operator then requests the rest of its object's
 /// specification, and the usual checks apply.
 fn spec_of(evidence: &Evidence<'_>, copies: &Copies) -> Result<VolumeSpec, InvalidName> {
-    let size = Bytes(evidence.size());
+    let size = evidence.size();
     let mut spec = evidence.object.and_then(|object| object.spec.clone()).unwrap_or(VolumeSpec {
         size,
         replicas: copies.count(),

@@ -1,95 +1,68 @@
 //! Evidence: all that nodes and objects say about one volume or snapshot.
 
-use super::{Inventories, Object, Request};
-use crate::ids::{InvalidName, NodeName, PoolName, VolumeId};
-use crate::provenance::{Facts, Role};
+use super::provenance::{Facts, Role};
+use crate::ids::{Bytes, HostNqn, InvalidName, NodeName, ObjectUid, PoolName, VolumeId};
+use crate::volume::VolumeSpec;
 use basalt_desired::{
     Content, DesiredNode, DesiredReplica, DesiredReplication, DesiredVolume, FoundCopy, FoundKind,
-    FoundReplica, Reservation,
+    FoundReplica, Inventory, NewerCopy, Reservation,
 };
-use basalt_ids::{Generation, ReplicaId, Revision, SetVersion, WrappedKey};
-use std::collections::{BTreeMap, BTreeSet};
+use basalt_ids::{Generation, ReplicaId, Revision, WrappedKey};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::str::FromStr;
 
-/// Evidence about one id.
-pub(super) struct Evidence<'a> {
-    pub(super) id: VolumeId,
-    pub(super) object: Option<&'a Object>,
+/// Evidence about one id: from all inventories in a recovery, or else from the report of one replica.
+pub(crate) struct Evidence<'a> {
+    pub(crate) id: VolumeId,
+    pub(crate) object: Option<&'a Object>,
     /// Newest desired state of the volume. Each desired state is a view of the whole state at its revision.
-    pub(super) order: Option<&'a DesiredVolume>,
-    pub(super) ordered_at: Revision,
+    pub(crate) order: Option<&'a DesiredVolume>,
+    pub(crate) ordered_at: Revision,
     /// Nodes that have a replica, or should have one.
-    pub(super) places: BTreeMap<NodeName, Place<'a>>,
-    pub(super) reservation: Option<&'a Reservation>,
+    pub(crate) places: BTreeMap<NodeName, Place<'a>>,
+    pub(crate) reservation: Option<&'a Reservation>,
     /// Newest provenance in the desired state or on the disks.
-    pub(super) facts: Option<Facts>,
+    pub(crate) facts: Option<Facts>,
     /// Generation of the last adoption, by that provenance.
-    pub(super) adopted: u64,
+    pub(crate) adopted: u64,
     /// Highest generation at which it was in use.
-    used: Option<Generation>,
+    pub(super) used: Option<Generation>,
     /// Highest generation at which it was deleted.
-    deleted: Option<Generation>,
+    pub(super) deleted: Option<Generation>,
+    reported: Option<&'a NewerCopy>,
 }
 
 /// Evidence about one node's replica.
 #[derive(Default)]
-pub(super) struct Place<'a> {
+pub(crate) struct Place<'a> {
     /// `None` if only other nodes mention the replica.
-    pub(super) pool: Option<PoolName>,
-    pub(super) found: Option<&'a FoundCopy>,
+    pub(crate) pool: Option<PoolName>,
+    pub(crate) found: Option<&'a FoundCopy>,
     /// Entry in the newest desired state.
-    pub(super) listed: Option<&'a DesiredReplica>,
+    pub(crate) listed: Option<&'a DesiredReplica>,
+}
+
+/// Volume or Snapshot in Kubernetes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Object {
+    /// Name of the object.
+    pub name: String,
+    /// Owner of its data.
+    pub uid: ObjectUid,
+    /// Specification of a volume.
+    pub spec: Option<VolumeSpec>,
+    /// Name of a snapshot's volume.
+    pub snapshot_of: Option<String>,
+    /// Nodes of the hosts that are attached, or may be.
+    pub hosts: BTreeMap<HostNqn, NodeName>,
 }
 
 struct Gathered<'a>(BTreeMap<VolumeId, Evidence<'a>>);
 
-/// Sorts inventories and objects by id.
-pub(super) fn gather<'a>(
-    inventories: &'a Inventories,
-    request: &'a Request,
-) -> Result<Vec<Evidence<'a>>, InvalidName> {
-    let mut all = Gathered(BTreeMap::new());
-    for (id, object) in request.objects.iter().flatten() {
-        all.of(*id).object = Some(object);
-    }
-    for (node, inventory) in inventories {
-        if let Some(orders) = &inventory.orders {
-            all.add_orders(node, orders)?;
-        }
-        for (pool, found) in &inventory.pools {
-            for copy in found.iter().flat_map(|found| &found.copies) {
-                let evidence = all.of(copy.id);
-                evidence.note(copy.generation, copy.deleted);
-                let place = Place { pool: Some(PoolName::new(pool)?), found: Some(copy), listed: None };
-                evidence.places.insert(node.clone(), place);
-            }
-        }
-    }
-    for evidence in all.0.values_mut() {
-        evidence.read_provenance();
-        for listed in evidence.ordered_replicas().into_iter().flat_map(|ordered| &ordered.replicas) {
-            evidence.places.entry(NodeName::new(&listed.node)?).or_default().listed = Some(listed);
-        }
-    }
-    all.follow_reverts();
-    Ok(all.0.into_values().collect())
-}
-
 impl<'a> Gathered<'a> {
     fn of(&mut self, id: VolumeId) -> &mut Evidence<'a> {
-        let (object, order, ordered_at, places, reservation, facts, adopted, used, deleted) =
-            Default::default();
-        self.0.entry(id).or_insert(Evidence {
-            id,
-            object,
-            order,
-            ordered_at,
-            places,
-            reservation,
-            facts,
-            adopted,
-            used,
-            deleted,
-        })
+        self.0.entry(id).or_insert_with(|| Evidence::none(id))
     }
 
     /// Moves each object whose status names former content to the content that has replaced it.
@@ -127,6 +100,51 @@ impl<'a> Gathered<'a> {
 }
 
 impl<'a> Evidence<'a> {
+    /// Sorts inventories and objects by id.
+    pub(crate) fn gather(
+        inventories: &'a BTreeMap<NodeName, Inventory>,
+        objects: Option<&'a BTreeMap<VolumeId, Object>>,
+    ) -> Result<Vec<Self>, InvalidName> {
+        let mut all = Gathered(BTreeMap::new());
+        for (id, object) in objects.into_iter().flatten() {
+            all.of(*id).object = Some(object);
+        }
+        for (node, inventory) in inventories {
+            if let Some(orders) = &inventory.orders {
+                all.add_orders(node, orders)?;
+            }
+            for (pool, found) in &inventory.pools {
+                for copy in found.iter().flat_map(|found| &found.copies) {
+                    let evidence = all.of(copy.id);
+                    evidence.note(copy.generation, copy.deleted);
+                    let place = Place { pool: Some(PoolName::new(pool)?), found: Some(copy), listed: None };
+                    evidence.places.insert(node.clone(), place);
+                }
+            }
+        }
+        for evidence in all.0.values_mut() {
+            evidence.read_provenance();
+            for listed in evidence.ordered_replicas().into_iter().flat_map(|ordered| &ordered.replicas) {
+                evidence.places.entry(NodeName::new(&listed.node)?).or_default().listed = Some(listed);
+            }
+        }
+        all.follow_reverts();
+        Ok(all.0.into_values().collect())
+    }
+
+    /// Reads a node's report about a replica that is ahead of its desired state.
+    pub(crate) fn reported(id: VolumeId, copy: &'a NewerCopy) -> Self {
+        let provenance = copy.provenance.as_ref();
+        let (facts, adopted) = (Facts::of(provenance), provenance.map_or(0, |it| it.adopted));
+        Self { facts, adopted, used: Some(copy.generation), reported: Some(copy), ..Self::none(id) }
+    }
+
+    fn none(id: VolumeId) -> Self {
+        let (object, order, ordered_at, places, reservation) = Default::default();
+        let (facts, adopted, used, deleted, reported) = Default::default();
+        Self { id, object, order, ordered_at, places, reservation, facts, adopted, used, deleted, reported }
+    }
+
     fn note(&mut self, generation: Generation, deleted: bool) {
         let highest = if deleted { &mut self.deleted } else { &mut self.used };
         *highest = Some(generation).max(*highest);
@@ -143,50 +161,51 @@ impl<'a> Evidence<'a> {
         (self.facts, self.adopted) = (Facts::of(newest), newest.map_or(0, |it| it.adopted));
     }
 
-    pub(super) fn role(&self) -> Option<Role> {
+    pub(crate) fn role(&self) -> Option<Role> {
         Some(self.facts.as_ref()?.role)
     }
 
-    /// Generation that no node refuses.
-    pub(super) fn generation(&self) -> u64 {
-        self.used.max(self.deleted).map_or(0, |generation| generation.0).saturating_add(1)
-    }
-
-    pub(super) fn is_deleted(&self) -> bool {
-        self.deleted > self.used
-    }
-
-    pub(super) fn copies(&self) -> impl Iterator<Item = &'a FoundCopy> {
+    pub(crate) fn copies(&self) -> impl Iterator<Item = &'a FoundCopy> {
         self.places.values().filter_map(|place| place.found)
     }
 
-    pub(super) fn replicas(&self) -> impl Iterator<Item = &'a FoundReplica> {
+    pub(crate) fn replicas(&self) -> impl Iterator<Item = &'a FoundReplica> {
         self.copies().filter_map(|copy| copy.replica.as_ref())
     }
 
-    pub(super) fn ordered_replicas(&self) -> Option<&'a DesiredReplication> {
+    pub(crate) fn ordered_replicas(&self) -> Option<&'a DesiredReplication> {
         self.order?.replication.as_ref()
     }
 
-    pub(super) fn name(&self) -> Option<&'a String> {
+    pub(crate) fn name(&self) -> Option<&'a String> {
         let found = || self.copies().max_by_key(|copy| copy.generation).map(|copy| &copy.name);
-        self.order.map(|order| &order.name).or(self.object.map(|object| &object.name)).or_else(found)
+        let named = self.order.map(|order| &order.name).or(self.object.map(|object| &object.name));
+        named.or_else(found).or(self.reported.map(|copy| &copy.name))
+    }
+
+    pub(crate) fn parsed_name<Name: FromStr>(&self) -> Option<Name> {
+        self.name()?.parse().ok()
+    }
+
+    pub(crate) fn stored_owner(&self) -> Option<&ObjectUid> {
+        self.facts.as_ref()?.uid.as_ref()
     }
 
     /// Newest wrap of the key of encrypted data. The disks say which key that is, if any has the data.
-    pub(super) fn key(&self) -> Option<&'a WrappedKey> {
+    pub(crate) fn key(&self) -> Option<&'a WrappedKey> {
         let stored = self.copies().filter_map(|copy| copy.key.as_ref()).max_by_key(|key| key.version);
         let ordered = self.order.and_then(|order| order.key.as_ref());
         let ordered = ordered.filter(|ordered| stored.is_none_or(|stored| stored.check == ordered.check));
         stored.into_iter().chain(ordered).max_by_key(|key| key.version)
     }
 
-    pub(super) fn size(&self) -> u64 {
-        self.copies().map(|copy| copy.size).chain(self.order.map(|order| order.size)).max().unwrap_or(0)
+    pub(crate) fn size(&self) -> Bytes {
+        let stored = self.copies().map(|copy| copy.size).chain(self.reported.map(|copy| copy.size));
+        Bytes(stored.chain(self.order.map(|order| order.size)).max().unwrap_or(0))
     }
 
     /// Volume of a snapshot, unless only copied snapshots without a provenance are left.
-    pub(super) fn source(&self) -> Option<VolumeId> {
+    pub(crate) fn source(&self) -> Option<VolumeId> {
         if let Some(Content::SnapshotOf(source)) = self.order.map(|order| order.content) {
             return Some(source);
         }
@@ -197,40 +216,30 @@ impl<'a> Evidence<'a> {
     }
 
     /// True for a snapshot that pools may delete, so that its absence is no loss.
-    pub(super) fn is_expendable(&self) -> bool {
+    pub(crate) fn is_expendable(&self) -> bool {
         self.order.is_some_and(|order| order.expendable)
     }
 
-    pub(super) fn is_import(&self) -> bool {
+    pub(crate) fn is_import(&self) -> bool {
         self.order.is_some_and(|order| matches!(order.content, Content::Imported { .. }))
     }
 
-    pub(super) fn is_snapshot(&self) -> bool {
+    pub(crate) fn is_snapshot(&self) -> bool {
         self.is_import()
             || self.source().is_some()
             || self.copies().any(|copy| copy.kind == FoundKind::CopiedSnapshot)
             || self.object.is_some_and(|object| object.snapshot_of.is_some())
     }
-
-    /// Set of the highest version in any desired state or member record.
-    pub(super) fn newest_set(&self) -> (SetVersion, BTreeSet<ReplicaId>) {
-        let ordered = self.ordered_replicas().map(|ordered| {
-            let members = ordered.replicas.iter().filter(|replica| replica.role.is_member());
-            (ordered.set_version, members.map(|member| member.id).collect())
-        });
-        let stored = self.replicas().map(|replica| (replica.version, replica.members.clone()));
-        stored.chain(ordered).max_by_key(|(version, _)| *version).unwrap_or_default()
-    }
 }
 
 impl Place<'_> {
     /// Id of the replica on this node. A later one has a higher id.
-    pub(super) fn replica(&self) -> Option<ReplicaId> {
+    pub(crate) fn replica(&self) -> Option<ReplicaId> {
         self.found.and_then(|copy| Some(copy.replica.as_ref()?.id)).max(self.listed.map(|listed| listed.id))
     }
 
     /// Finding in words.
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match self.found.map(|copy| &copy.replica) {
             None => "not found".to_owned(),
             Some(None) => "found".to_owned(),

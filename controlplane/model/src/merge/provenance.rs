@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 const EARLIER_MAX: usize = 24;
 
 /// Text of a [`Provenance`]. Fields are only ever added.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Facts {
     pub(crate) role: Role,
     /// Owner of the data.
@@ -37,10 +37,11 @@ pub(crate) struct Facts {
 }
 
 /// Use of the data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Role {
     Active,
+    #[default]
     Released,
     /// Released by a revert, which gave its name to other content.
     Former,
@@ -48,17 +49,13 @@ pub(crate) enum Role {
 
 impl Facts {
     /// Reads a record; `None` if there is none, or its text is not of this release.
-    pub(crate) fn of(provenance: Option<&Provenance>) -> Option<Self> {
+    pub(super) fn of(provenance: Option<&Provenance>) -> Option<Self> {
         serde_json::from_str(&provenance?.text).ok()
     }
 
-    /// Number of the last revert, or 0.
-    pub(crate) fn number(&self) -> u32 {
-        self.reverts.as_ref().map_or(0, |reverts| reverts.last.number)
-    }
-
     fn encode(&self, adopted: u64) -> Option<Provenance> {
-        Some(Provenance::new(adopted, self.number(), serde_json::to_string(self).ok()?))
+        let reverts = self.reverts.as_ref().map_or(0, |reverts| reverts.last.number);
+        Some(Provenance::new(adopted, reverts, serde_json::to_string(self).ok()?))
     }
 }
 
@@ -79,15 +76,7 @@ impl State {
         }
         let adopted = self.reservation(volume.id).life;
         let hosts = (adopted > 0).then(|| volume.spec.allowed_hosts.clone());
-        let facts = Facts {
-            role,
-            uid: volume.uid.clone(),
-            hosts,
-            reverts,
-            taken: None,
-            block_size: None,
-            volume: None,
-        };
+        let facts = Facts { role, uid: volume.uid.clone(), hosts, reverts, ..Facts::default() };
         let whole = facts.encode(adopted).filter(|it| it.text.len() <= Provenance::TEXT_BYTES_MAX);
         whole.or_else(|| Facts { hosts: None, ..facts }.encode(adopted))
     }
@@ -126,15 +115,8 @@ mod tests {
             action: RevertAction::To(snapshot.parse().unwrap()),
         };
         let reverts = Some(Reverts { last, kept: Some(id), history: id, earlier: vec![id; earlier] });
-        Facts {
-            role: Role::Released,
-            uid: Some(uid.parse().unwrap()),
-            hosts: None,
-            reverts,
-            taken: Some((id, Timestamp(5))),
-            block_size: None,
-            volume: None,
-        }
+        let (uid, taken) = (Some(uid.parse().unwrap()), Some((id, Timestamp(5))));
+        Facts { role: Role::Released, uid, reverts, taken, ..Facts::default() }
     }
 
     #[test]

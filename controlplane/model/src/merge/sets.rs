@@ -1,26 +1,52 @@
-//! Evidence of the member records, after a recovery of the control plane
-//! (docs/internals/control-plane-replication.md, "After a recovery").
+//! Decisions about in-sync sets (docs/internals/control-plane-replication.md, "After a recovery").
 //!
 //! A recovered state may be older than the disks. Each replica reports the set that it has stored, behind a
 //! fence. A replica joins only after all members have stored a record that names it. So the highest version
 //! is the newest set once every replica that its records name has answered: a later set would have one of
 //! them as a member, and that would have stored it.
 
-use crate::ids::Epoch;
+use super::Evidence;
+use crate::ids::{Epoch, NodeName};
+use crate::placement::Placement;
 use crate::replication::{Replica, Replication, Stage};
-use crate::volume::{Lifecycle, Volume, VolumeObserved};
+use crate::volume::{Lifecycle, Volume, VolumeHealth, VolumeObserved};
 use basalt_clock::planted;
-use basalt_desired::{HostAccess, ReplicaRole, StoredSet};
+use basalt_desired::{FoundCopy, FoundKind, HostAccess, Reason, ReplicaRole, StoredSet};
 use basalt_ids::{ReplicaId, SetVersion};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+
+/// Version and members of an in-sync set.
+type Set = (SetVersion, BTreeSet<ReplicaId>);
+
+/// Returns the set of the highest version. Among sets of one version, the last wins.
+fn newest(sets: impl Iterator<Item = Set>) -> Set {
+    sets.max_by_key(|(version, _)| *version).unwrap_or_default()
+}
+
+impl<'a> Evidence<'a> {
+    /// Newest set in any member record or desired state. No replica is fenced yet, so it is unverified.
+    pub(crate) fn newest_set(&self) -> Set {
+        let ordered = self.ordered_replicas().map(|ordered| {
+            let members = ordered.replicas.iter().filter(|replica| replica.role.is_member());
+            (ordered.set_version, members.map(|member| member.id).collect())
+        });
+        newest(self.replicas().map(|replica| (replica.version, replica.members.clone())).chain(ordered))
+    }
+
+    /// Returns a node's copy of a snapshot, unless it may be left from an aborted attempt.
+    pub(crate) fn committed_copy(&self, set: &Replication, node: &NodeName) -> Option<&'a FoundCopy> {
+        let is_member = set.on(node).is_some_and(|entry| entry.role.is_member());
+        self.places.get(node)?.found.filter(|copy| is_member || copy.kind == FoundKind::CopiedSnapshot)
+    }
+}
 
 impl Volume {
     /// Set with which the verification ends, if it can end without a person's choice.
     ///
     /// Nobody is asked for a released volume. So a replica counts as moved there if its pool works and lacks
     /// it, and a later replica is in sync. A record that still names it keeps the set in doubt.
-    pub(crate) fn verified_set(&self) -> Option<(SetVersion, BTreeSet<ReplicaId>)> {
+    pub(crate) fn verified_set(&self) -> Option<Set> {
         let has_moved = |replica: &Replica, members: &BTreeSet<ReplicaId>| {
             self.lifecycle == Lifecycle::Released
                 && replica.internal.observed.as_ref().is_some_and(VolumeObserved::is_missing)
@@ -59,7 +85,7 @@ impl Replication {
     /// # Errors
     /// Reason why a still newer one may exist. Any silent or lost replica may have joined, and been the only
     /// member in the end.
-    pub(crate) fn newest_set(&self, epoch: Epoch) -> Result<(SetVersion, BTreeSet<ReplicaId>), String> {
+    pub(crate) fn newest_set(&self, epoch: Epoch) -> Result<Set, String> {
         self.newest_set_without(epoch, |_, _| false)
     }
 
@@ -68,18 +94,16 @@ impl Replication {
         &self,
         epoch: Epoch,
         has_left: impl Fn(&Replica, &BTreeSet<ReplicaId>) -> bool,
-    ) -> Result<(SetVersion, BTreeSet<ReplicaId>), String> {
-        let is_outdated = self.members().any(|member| member.internal.is_found);
-        let known = (self.set_version, self.members().map(|member| member.id).collect());
-        let mut newest = if is_outdated { Default::default() } else { known };
-        for replica in self.replicas.iter().filter(|replica| !replica.is_lost()) {
-            let silent = || format!("node {} has not said which set its replica has stored", replica.node());
-            let stored = replica.stored(epoch).ok_or_else(silent)?;
-            if stored.version >= newest.0 && !stored.members.is_empty() {
-                newest = (stored.version, stored.members.clone());
-            }
+    ) -> Result<Set, String> {
+        let asked = || self.replicas.iter().filter(|replica| !replica.is_lost());
+        if let Some(silent) = asked().find(|replica| replica.stored(epoch).is_none()) {
+            return Err(format!("node {} has not said which set its replica has stored", silent.node()));
         }
-        let (version, members): &(_, BTreeSet<_>) = &newest;
+        let is_outdated = self.members().any(|member| member.internal.is_found);
+        let known = (!is_outdated).then(|| (self.set_version, self.members().map(|it| it.id).collect()));
+        let stored = asked().filter_map(|replica| replica.stored(epoch)).filter(|it| !it.members.is_empty());
+        let newest = newest(known.into_iter().chain(stored.map(|it| (it.version, it.members.clone()))));
+        let (version, members) = &newest;
         if members.is_empty() && is_outdated {
             return Err("the replicas of the known set were replaced, and none has stored a set".to_owned());
         }
@@ -155,5 +179,69 @@ impl Replication {
                     && self.replicas.iter().all(|replica| !replica.internal.is_found)
             }
         }
+    }
+}
+
+/// Checks that no earlier target may still acknowledge writes: all members are lost, or all replicas are
+/// fenced.
+pub(crate) fn check_choice(
+    volume: &Volume,
+    replication: &Replication,
+    chosen: &Replica,
+) -> Result<(), String> {
+    let node = chosen.node();
+    let in_doubt =
+        replication.internal.stage == Stage::Verifying && replication.newest_set(volume.epoch).is_err();
+    let is_fenced = |replica: &Replica| {
+        replica.internal.observed.as_ref().is_some_and(|seen| seen.generation == volume.generation)
+    };
+    let may_serve = |replica: &&Replica| {
+        !replica.is_lost() && if in_doubt { !is_fenced(replica) } else { replica.role.is_member() }
+    };
+    if let Some(member) = replication.online_members().next().filter(|_| !in_doubt) {
+        return Err(format!("the replica on node {} is in sync, so nothing is lost", member.node()));
+    }
+    if let Some(other) = replication.replicas.iter().find(may_serve) {
+        let Placement { node, pool } = &other.placement;
+        return Err(format!(
+            "the replica on node {node} may hold newer data, and hosts may still write to it. Bring it back. If it is permanently lost, \
+                 switch the node off and run kubectl basalt abandon-node {node} --disks-are-lost, or abandon-pool for pool {pool}"
+        ));
+    }
+    // A replica that only lacks space for its rebuild can serve.
+    let lacks_room = matches!(&chosen.health, VolumeHealth::Unavailable { reason, .. } if reason == Reason::PoolFull.as_str());
+    if !(chosen.is_intact() || (lacks_room && chosen.internal.provisioned)) {
+        return Err(format!(
+            "the replica on node {node} is not in service; bring it back, or choose another"
+        ));
+    }
+    let was_whole = |replica: &&Replica| replica.is_intact() && replica.in_sync_until.is_some();
+    if let Some(other) =
+        replication.replicas.iter().find(was_whole).filter(|_| !in_doubt && chosen.in_sync_until.is_none())
+    {
+        return Err(format!(
+            "the replica on node {node} was never complete; choose the one on node {}",
+            other.node()
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that no replica in service was in sync for longer.
+pub(crate) fn check_newest(
+    volume: &Volume,
+    replication: &Replication,
+    chosen: &Replica,
+) -> Result<(), String> {
+    let until = |replica| replication.last_membership(replica, volume.epoch);
+    let in_service = replication.replicas.iter().filter(|replica| replica.is_intact());
+    let newest = in_service.filter_map(|replica| Some((until(replica)?, replica.node()))).max();
+    match newest
+        .filter(|(version, _)| Some(*version) > until(chosen) && !planted!("failover-older-copy-accepted"))
+    {
+        Some((version, node)) => Err(format!(
+            "the replica on node {node} is newer: it was in sync until set version {version}. Choose it; the others go to the trash"
+        )),
+        None => Ok(()),
     }
 }
