@@ -77,6 +77,42 @@ impl Snapshot {
     /// Owner UID of the snapshots that the operator makes for backups and restores.
     pub const INTERNAL_OWNER: &str = "basalt-backups";
 
+    /// Returns a snapshot that is not taken yet. It has one replica and no owner, and is its own source.
+    pub(crate) fn new(
+        id: VolumeId,
+        name: SnapshotName,
+        volume: VolumeName,
+        placement: Placement,
+        now: Timestamp,
+        revision: Revision,
+    ) -> Self {
+        Self {
+            id,
+            name,
+            uid: None,
+            volume,
+            source: id,
+            size: Bytes(0),
+            footprint: Bytes(0),
+            identity: VolumeIdentity::of(id),
+            placement,
+            replication: None,
+            key: None,
+            import: None,
+            policy: VolumePolicy::default(),
+            integrity: None,
+            epoch: Epoch::default(),
+            generation: 1,
+            lifecycle: Lifecycle::Active,
+            state: VolumeState::Creating,
+            observed: None,
+            taken_at: None,
+            created_at: now,
+            created: revision,
+            modified: revision,
+        }
+    }
+
     /// Returns true if it serves a backup or restore. It then has no object, and never enters the trash.
     pub fn is_internal(&self) -> bool {
         Self::is_internal_owner(self.uid.as_ref())

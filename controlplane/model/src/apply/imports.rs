@@ -13,7 +13,7 @@ use crate::refusal::Refusal;
 use crate::snapshot::Snapshot;
 use crate::space::CommittedSpace;
 use crate::state::State;
-use crate::volume::{Lifecycle, Volume, VolumeIdentity, VolumeState};
+use crate::volume::{Lifecycle, Volume};
 use basalt_desired::VolumePolicy;
 use basalt_ids::KeyId;
 
@@ -44,29 +44,13 @@ impl State {
         let data = if base.is_some() { Bytes(0) } else { request.data.min(request.size) };
         let policy = VolumePolicy { checksums: demand.checksums, ..request.spec.policy().for_snapshots() };
         let snapshot = Snapshot {
-            id,
-            name,
             uid,
-            volume: request.volume,
-            source: id,
             size: request.size,
-            footprint: Bytes(0),
-            identity: VolumeIdentity::of(id),
-            placement,
-            replication: None,
             key,
             import: Some(Import { base, block_size: Some(request.block_size), data, reserved: Some(demand) }),
             policy,
-            integrity: None,
             epoch: self.issue_epoch(),
-            generation: 1,
-            lifecycle: Lifecycle::Active,
-            state: VolumeState::Creating,
-            observed: None,
-            taken_at: None,
-            created_at: context.command.issued_at,
-            created: context.revision,
-            modified: context.revision,
+            ..Snapshot::new(id, name, request.volume, placement, context.command.issued_at, context.revision)
         };
         self.insert(context, Dataset::Snapshot(Box::new(snapshot)));
         Ok(Receipt::Snapshot { id })

@@ -12,7 +12,6 @@ use crate::refusal::Refusal;
 use crate::replication::ReplicaRefusal;
 use crate::snapshot::Snapshot;
 use crate::state::State;
-use crate::volume::{Lifecycle, VolumeIdentity, VolumeState};
 use basalt_clock::{mark, planted};
 use basalt_ids::ReplicaId;
 use std::collections::BTreeSet;
@@ -103,30 +102,14 @@ impl State {
         };
         let named = SnapshotName::new(format!("{}-copy-on-{}", volume.name, placement.node));
         let Ok(name) = named.or_else(|_| SnapshotName::new(volume.name.as_str())) else { return };
+        let now = context.command.issued_at;
         dropped.saved_as = Some(Box::new(Snapshot {
-            id: trash_id,
-            name,
-            uid: None,
-            volume: volume.name.clone(),
             source: id,
             size: size.max(volume.size),
-            footprint: Bytes(0),
-            identity: VolumeIdentity::of(trash_id),
-            placement,
-            replication: None,
             key: volume.key,
             policy: volume.snapshot_policy(),
-            integrity: None,
             epoch: volume.epoch,
-            generation: 1,
-            lifecycle: Lifecycle::Active,
-            state: VolumeState::Creating,
-            observed: None,
-            taken_at: None,
-            import: None,
-            created_at: context.command.issued_at,
-            created: context.revision,
-            modified: context.revision,
+            ..Snapshot::new(trash_id, name, volume.name.clone(), placement, now, context.revision)
         }));
     }
 }

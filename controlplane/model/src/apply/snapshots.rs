@@ -12,7 +12,7 @@ use crate::replication::{Replication, Stage};
 use crate::snapshot::Snapshot;
 use crate::space::{CommittedSpace, Room};
 use crate::state::State;
-use crate::volume::{Lifecycle, Volume, VolumeState};
+use crate::volume::{Lifecycle, Volume};
 use basalt_desired::ReplicaRole;
 
 impl State {
@@ -44,30 +44,18 @@ impl State {
             self.room_for_snapshot(pool, volume.demand(), &mut displaced)
         })?;
         let (source, size, placement) = (volume.id, volume.size, volume.placement.clone());
+        let (name, of) = (create.name.clone(), create.volume.clone());
         let snapshot = Snapshot {
-            id: create.id,
-            name: create.name.clone(),
             uid: create.uid.clone(),
-            volume: create.volume.clone(),
             source,
             size,
             footprint: claim.guaranteed,
             identity: create.identity.clone(),
-            placement,
             replication: first_copies(volume),
             key: volume.key,
-            import: None,
             policy: volume.snapshot_policy(),
-            integrity: None,
             epoch: self.issue_epoch(),
-            generation: 1,
-            lifecycle: Lifecycle::Active,
-            state: VolumeState::Creating,
-            observed: None,
-            taken_at: None,
-            created_at: context.command.issued_at,
-            created: context.revision,
-            modified: context.revision,
+            ..Snapshot::new(create.id, name, of, placement, context.command.issued_at, context.revision)
         };
         self.displace(context, displaced);
         self.insert(context, Dataset::Snapshot(Box::new(snapshot)));

@@ -1,5 +1,5 @@
-//! Verification of in-sync sets after a recovery of the control plane. Each replicated volume loses its target
-//! and stays in `Stage::Verifying` until the newest stored set is certain, or a person chooses a replica.
+//! Verification of in-sync sets after a recovery of the control plane. Each replicated volume loses its
+//! target, and stays in `Stage::Verifying` until the newest set is certain or a person chooses a replica.
 
 use super::Context;
 use crate::dataset::DatasetRef;

@@ -171,8 +171,8 @@ impl Recovery<'_> {
         }
     }
 
-    /// Drops an entry without a committed copy in use, at best one whose node is known to have nothing. Returns
-    /// false if there is no such entry.
+    /// Drops an entry without a committed copy in use, at best one whose node is known to have nothing.
+    /// Returns false if there is no such entry.
     fn make_room(&self, evidence: &Evidence<'_>, replication: &mut Replication) -> bool {
         let worth = |entry: &Replica| {
             let node = entry.node();
@@ -372,31 +372,22 @@ impl Recovery<'_> {
         // that sequence too.
         let created =
             evidence.copies().map(|copy| Revision(copy.epoch.counter)).fold(self.state.revision, Ord::min);
+        let of = volume.map(|volume| volume.name.clone()).or(named).map_or_else(|| UNKNOWN.parse(), Ok)?;
         Ok(Snapshot {
-            id: evidence.id,
-            name,
             uid,
-            volume: volume.map(|volume| volume.name.clone()).or(named).map_or_else(|| UNKNOWN.parse(), Ok)?,
             source: source.unwrap_or(evidence.id),
             size,
             footprint: if volume.is_some_and(|volume| !volume.spec.thin) { size } else { Bytes(0) },
-            identity: VolumeIdentity::of(evidence.id),
-            placement: copies.placement,
             replication: copies.replication,
             key: evidence.key().map(|key| key.id),
-            epoch: Epoch::default(),
             generation: evidence.generation_after(0),
             lifecycle,
-            state: VolumeState::Creating,
-            observed: None,
             import: (is_unfinished || block_size.is_some())
                 .then(|| Import { block_size, ..Import::default() }),
             taken_at: copies.existed.then_some(taken_at),
             policy: snapshot_policy(evidence, volume),
-            integrity: None,
-            created_at: taken_at,
             created,
-            modified: self.state.revision,
+            ..Snapshot::new(evidence.id, name, of, copies.placement, taken_at, self.state.revision)
         })
     }
 }
