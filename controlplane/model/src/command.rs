@@ -3,30 +3,32 @@
 
 mod levels;
 
-use crate::attachment::AttachmentChange;
-use crate::balance::BalanceRequest;
-use crate::cordon::{CordonRequest, CordonReview, DrainPolicy};
+use crate::data::attachment::AttachmentChange;
+use crate::data::replication::{LinkKey, RepairPolicy};
+use crate::data::reservation::KeepReservation;
+use crate::data::revert::RevertRequest;
+use crate::data::spec::VolumeSpec;
+use crate::data::volume::{Volume, VolumeIdentity, VolumeObserved};
 use crate::ids::{
     BootId, Bytes, ClusterId, Incarnation, InstanceId, MemberId, NodeName, ObjectUid, PoolName, RequestId,
     Revision, RunningTime, SnapshotName, Timestamp, VolumeId, VolumeName,
 };
-use crate::key::KeyChange;
-use crate::node::{Liveness, NodeObserved, NodeSpec};
+use crate::keys::KeyChange;
+use crate::nodes::cordon::{CordonRequest, CordonReview, DrainPolicy};
+use crate::nodes::node::{Drain, Liveness, NodeObserved, NodeSpec};
+use crate::nodes::pools::Placement;
 use crate::old_levels;
-use crate::placement::Placement;
-use crate::replication::{Drain, LinkKey, RepairPolicy};
-use crate::reservation::KeepReservation;
+use crate::placement::balance::BalanceRequest;
 use crate::scheduler::{Actions, Decision};
 use crate::state::Member;
 use crate::trash::TrashObserved;
-use crate::volume::{Volume, VolumeIdentity, VolumeObserved, VolumeSpec};
 use basalt_desired::SpaceReport;
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 pub use self::levels::FeatureLevel;
-pub use crate::spec::VolumeChange;
+pub use crate::data::spec::VolumeChange;
 
 /// Entry of the replicated log: one change to the state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -432,4 +434,17 @@ impl Receipt {
     pub fn of(volume: &Volume) -> Self {
         Receipt::Volume { id: volume.id }
     }
+}
+
+/// A [`RevertRequest`] with everything decided.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevertVolume {
+    /// Name of the volume.
+    pub name: VolumeName,
+    /// UID of the owning Kubernetes object; must match.
+    pub uid: Option<ObjectUid>,
+    /// The request.
+    pub request: RevertRequest,
+    /// Creation or adoption of the incoming volume under a temporary name; `None` for a discard.
+    pub incoming: Option<Box<CreateVolume>>,
 }

@@ -5,16 +5,16 @@
 //! counts as down, such as the move of a target.
 
 use crate::command::FeatureLevel;
-use crate::cordon::{Cordon, CordonPhase, CordonReview, CordonTransition, DrainPolicy, Presence};
-use crate::dataset::DatasetRef;
+use crate::data::dataset::DatasetRef;
+use crate::data::replication::{Replica, Stage};
+use crate::data::snapshot::Snapshot;
+use crate::data::sufficiency::Need;
+use crate::data::volume::{Lifecycle, Volume};
 use crate::ids::{MemberId, NodeName};
-use crate::node::{Node, Problem};
-use crate::replication::{Drain, Replica, Stage};
-use crate::snapshot::Snapshot;
-use crate::space;
+use crate::nodes::cordon::{Cordon, CordonPhase, CordonReview, CordonTransition, DrainPolicy, Presence};
+use crate::nodes::node::{Drain, Node, Problem};
+use crate::nodes::space;
 use crate::state::State;
-use crate::sufficiency::Need;
-use crate::volume::{Lifecycle, Volume};
 use basalt_desired::{PoolHealth, ReplicaRole};
 
 /// Most volumes of guests that an obstacle names.
@@ -35,7 +35,7 @@ impl Node {
 impl State {
     /// Reviews all cordons. Returns `None` if none changes.
     pub fn review_cordons(&self, presence: Presence) -> Option<CordonReview> {
-        let changed = self.cordons.iter().filter_map(|(node, cordon)| {
+        let changed = self.cordons().iter().filter_map(|(node, cordon)| {
             let verdict = self.verdict(node, cordon, &presence, self.guests_on(node));
             let is_same = verdict.to == Some(cordon.phase)
                 && verdict.obstacle == cordon.obstacle
@@ -51,7 +51,7 @@ impl State {
     fn guests_on(&self, name: &NodeName) -> Option<Problem> {
         let node = self.nodes.get(name)?;
         let named =
-            node.name_bound_guests(node.observed.sockets.keys().filter_map(|id| self.volumes.get(id)))?;
+            node.name_bound_guests(node.observed.sockets.keys().filter_map(|id| self.volumes().get(id)))?;
         let message =
             format!("the vfio-user guests of the volumes {named} would lose their disks: stop them");
         Some(Problem::new("GuestsRunning", message))
@@ -212,7 +212,7 @@ impl<'a> Survey<'a> {
 
     /// Returns the way to another in-sync replica of a volume.
     fn remedy(&self, volume: &'a Volume) -> String {
-        if !self.state.is_live(self.node) {
+        if !self.state.nodes.is_live(self.node) {
             let node = self.node;
             return format!(
                 "bring the node back, or give its disks up with `kubectl basalt abandon-node {node}`"
@@ -250,7 +250,7 @@ impl<'a> Survey<'a> {
 
     /// Returns the remedy for another node that counts as down.
     fn awaited_return(&self, other: &NodeName) -> Option<String> {
-        match self.state.cordons.get(other)?.phase {
+        match self.state.cordons().get(other)?.phase {
             CordonPhase::Waiting => None,
             CordonPhase::Stopping | CordonPhase::Released => {
                 Some(format!("finish the maintenance of node {other}, and uncordon it"))
@@ -280,7 +280,7 @@ impl<'a> Survey<'a> {
         let has_left = |it: &DatasetRef<'_>| {
             it.is_going() || (it.replicas.mirror().is_none() && it.replicas.is_lost(Some(node)))
         };
-        let remaining = || self.state.datasets_on(self.node).filter(|it| !has_left(it));
+        let remaining = || self.state.data.datasets_on(self.node).filter(|it| !has_left(it));
         let first = remaining().next()?.title();
         let stuck = remaining().find_map(|it| {
             it.replicas.obstacle(node).map(|why| format!("{} cannot move: {why}", it.title()))
@@ -306,7 +306,7 @@ impl<'a> Survey<'a> {
         }
         let remedy = |id: &MemberId| {
             let host =
-                self.state.cordons.iter().find(|(_, it)| it.counts_as_down() && it.members.contains(id));
+                self.state.cordons().iter().find(|(_, it)| it.counts_as_down() && it.members.contains(id));
             host.and_then(|(node, _)| self.awaited_return(node)).or_else(|| {
                 absent_voters.contains(id).then(|| format!("bring member {id} back, or replace it"))
             })

@@ -3,15 +3,14 @@
 //! An optional field has the value that it gets when a stored record lacks it. Ids are nil, and names that
 //! must not be empty are `unnamed`. The control plane itself names every field.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
-use std::str::FromStr;
-
 use crate::{
     Attachments, Bytes, Cores, Epoch, InvalidName, Lifecycle, Liveness, Node, NodeObserved, NodeSpec,
     Placement, PoolHealth, PoolObserved, Revision, RunningTime, Snapshot, Timestamp, TrashItem, Volume,
     VolumeHealth, VolumeId, VolumeIdentity, VolumeObserved, VolumePolicy, VolumeSpec, VolumeState,
 };
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::str::FromStr;
 
 const NIL: VolumeId = VolumeId(uuid::Uuid::nil());
 

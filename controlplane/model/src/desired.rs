@@ -1,21 +1,23 @@
 //! Desired state of a node, from the cluster's state.
 
-use crate::attachment::{Attachment, Attachments};
 use crate::command::FeatureLevel;
-use crate::dataset::DatasetRef;
-use crate::ids::{DiskPath, NodeName, VolumeId};
-use crate::node::Node;
-use crate::replication::Replica;
-use crate::snapshot::Snapshot;
+use crate::data::attachment::{Attachment, Attachments};
+use crate::data::dataset::DatasetRef;
+use crate::data::replication::Replica;
+use crate::data::snapshot::Snapshot;
+use crate::data::volume::{AllowedHosts, Lifecycle, Volume, VolumeIdentity};
+use crate::ids::{DiskPath, NodeName, PoolId, VolumeId};
+use crate::nodes::node::{Node, Tombstone};
+use crate::old_levels::OldRule;
 use crate::state::State;
 use crate::trash::Trashed;
-use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeIdentity};
 use basalt_desired::{
     AttachedHost, AttachedHosts, Content, DesiredDisk, DesiredNode, DesiredPool, DesiredReplica,
-    DesiredReplication, DesiredSocket, DesiredVolume, Provision, SocketTarget, Transport, TrashedVolume,
-    VolumePolicy,
+    DesiredReplication, DesiredSocket, DesiredVolume, Provision, Reason, SocketTarget, Transport,
+    TrashedVolume, VolumePolicy,
 };
 use basalt_ids::{ClusterId, Generation, PurgeOrder, ReplicaId, Revision};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 impl State {
@@ -25,24 +27,23 @@ impl State {
         let node = self.nodes().get(name)?;
         let volumes = self.volumes_on(name).filter(|volume| !volume.is_going());
         // A replica is created with its wrapped key, so that no data is ever stored without it.
-        let volumes = volumes.filter(|volume| !self.awaits_key(volume));
+        let volumes = volumes.filter(|volume| !self.keys.awaits_key(volume));
         let volumes = volumes.map(|volume| self.desired_volume(volume, name));
         let snapshots = self.snapshots_on(name).filter(|snapshot| !snapshot.is_going());
         let snapshots = snapshots
             .filter(|it| it.import.is_none() || it.key.is_none() || self.wrapped_key(it.key).is_some());
         let snapshots = snapshots.map(|snapshot| {
             let (gives_way, is_idle) =
-                (self.may_expend(snapshot, name), self.expendable.contains(&snapshot.id));
+                (self.may_expend(snapshot, name), self.data.is_expendable(snapshot.id));
             DesiredVolume {
                 expendable: gives_way && is_idle,
                 in_backup: gives_way && !is_idle,
                 ..self.for_replica(of_snapshot(self, snapshot), snapshot.source, name)
             }
         });
-        let saved =
-            self.dropped.get(name).into_iter().flatten().filter_map(|(_, copy)| copy.saved_as.as_deref());
+        let saved = self.dropped.saved_on(name);
         let kept = self.trash.on(name).filter(|entry| entry.purge.is_none());
-        let replica = |tombstone: &Tombstone| self.dropped.get(name)?.get(&tombstone.volume)?.replica;
+        let replica = |tombstone: &Tombstone| self.dropped.get(name, tombstone.volume)?.replica;
         Some(DesiredNode {
             cluster,
             node: name.to_string(),
@@ -56,13 +57,13 @@ impl State {
                 .map(|tombstone| of_tombstone(tombstone, replica(tombstone)))
                 .collect(),
             trash: kept.map(|entry| of_trash(cluster, entry, name)).collect(),
-            reservations: Some(self.reservations_on(name)),
+            reservations: Some(self.data.reservations_on(name)),
             unsafe_no_iommu: node.spec.unsafe_no_iommu,
             // Daemons of release 0.3.0 allocate by extent without this switch.
             allocate_by_chunk: true,
             log_checksums: self.level >= FeatureLevel::CHECKSUM_LOG,
             foreign_pools: self.foreign_pools(node),
-            sockets: self.sockets_on(name).filter_map(|id| self.desired_socket(id, name)).collect(),
+            sockets: self.data.sockets_on(name).filter_map(|id| self.desired_socket(id, name)).collect(),
             former_access: Default::default(),
         })
     }
@@ -72,13 +73,8 @@ impl State {
         volume.last_claim().filter(|_| self.level >= FeatureLevel::RELEASE_0_4).map(Into::into)
     }
 
-    /// Volumes for which a node is to have a socket.
-    pub(crate) fn sockets_on(&self, node: &NodeName) -> impl Iterator<Item = VolumeId> {
-        self.index.sockets_by_node.get(node).into_iter().flatten().copied()
-    }
-
     fn desired_socket(&self, id: VolumeId, node: &NodeName) -> Option<DesiredSocket> {
-        let volume = self.volumes.get(&id).filter(|volume| volume.sockets.contains_key(node))?;
+        let volume = self.volumes().get(&id).filter(|volume| volume.sockets.contains_key(node))?;
         let attachment = volume.attachments.sockets().find(|attachment| attachment.node == *node)?;
         let mut targets: Vec<_> = volume
             .placements()
@@ -124,7 +120,7 @@ impl State {
             desired.content = Content::Blank;
         }
         let mut snapshots: Vec<_> =
-            self.snapshots_of(volume.id).filter(|snapshot| snapshot.replication.is_some()).collect();
+            self.data.snapshots_of(volume.id).filter(|snapshot| snapshot.replication.is_some()).collect();
         snapshots.sort_by_key(|snapshot| snapshot.created);
         let origin = self.origin_of(volume.id).filter(|origin| origin.replication.is_some());
         for snapshot in origin.into_iter().chain(snapshots) {
@@ -143,7 +139,7 @@ impl State {
     /// Adapts the desired state of a replicated volume or snapshot to the replica on one node. The rebuild
     /// bandwidth is that of `volume`.
     fn for_replica(&self, desired: DesiredVolume, volume: VolumeId, node: &NodeName) -> DesiredVolume {
-        let Some(replication) = self.replication(desired.id) else { return desired };
+        let Some(replication) = self.data.replication(desired.id) else { return desired };
         let Some(local) = replication.on(node) else { return desired };
         let peer = |replica: &Replica| {
             let [addresses, rdma_addresses] =
@@ -158,8 +154,8 @@ impl State {
             }
         };
         let bandwidth =
-            self.volumes.get(&volume).and_then(|volume| volume.spec.replica_policy.rebuild_bandwidth);
-        let limits = [bandwidth.or(self.repair.rebuild_bandwidth), self.move_bandwidth(volume)];
+            self.volumes().get(&volume).and_then(|volume| volume.spec.replica_policy.rebuild_bandwidth);
+        let limits = [bandwidth.or(self.repair_policy().rebuild_bandwidth), self.move_bandwidth(volume)];
         DesiredVolume {
             pool: local.placement.pool.to_string(),
             provision: provision(local.internal.provisioned),
@@ -179,6 +175,44 @@ impl State {
             }),
             ..desired
         }
+    }
+
+    /// Returns the pools that a node must not take for its own, each with the name of its node.
+    fn foreign_pools(&self, node: &Node) -> BTreeMap<PoolId, String> {
+        let mut pools = BTreeMap::new();
+        if self.is_told_of_owners(node) {
+            for other in self.nodes().values() {
+                pools.extend(other.pool_ids.values().map(|id| (*id, other.name.to_string())));
+            }
+            pools.retain(|id, _| node.pool_ids.values().all(|own| own != id));
+        }
+        pools
+    }
+
+    /// Returns true if a node has a pool without a UUID or has refused another pool's disks, and its daemon
+    /// knows of foreign pools.
+    pub(crate) fn is_told_of_owners(&self, node: &Node) -> bool {
+        let refusals = [Reason::DiskOfAnotherPool, Reason::DiskOfAnotherNode];
+        let mut problems = node.observed.pools.values().filter_map(|seen| seen.problem.as_ref());
+        self.level >= FeatureLevel::POOL_OWNERS
+            && (node.spec.pools.keys().any(|pool| !node.pool_ids.contains_key(pool))
+                || problems.any(|problem| problem.is_among(&refusals)))
+    }
+
+    /// Returns true if a node's pool may delete its copy of a snapshot. A restore that reads it holds it.
+    fn may_expend(&self, snapshot: &Snapshot, node: &NodeName) -> bool {
+        (self.data.is_expendable(snapshot.id) || self.is_of_backup(snapshot))
+            && snapshot.placements().any(|at| at.node == *node && snapshot.replicas().is_held_in(at))
+            && self.data.restoring(snapshot.id, node).is_none()
+    }
+
+    /// Returns true for a snapshot that was taken for a backup. Before that is known here, a node that had
+    /// deleted it would take it again, with other content.
+    pub(crate) fn is_of_backup(&self, snapshot: &Snapshot) -> bool {
+        !OldRule::BackupSnapshotsStay.holds_at(self.level)
+            && snapshot.is_internal()
+            && snapshot.import.is_none()
+            && snapshot.is_usable()
     }
 }
 
@@ -218,7 +252,7 @@ fn of_volume(state: &State, volume: &Volume) -> DesiredVolume {
         claim: state.claim_for_nodes(volume),
         thin: volume.spec.thin,
         content: volume.restored_from.map_or(Content::Blank, Content::RestoredFrom),
-        provenance: state.provenance_of_volume(volume),
+        provenance: state.data.provenance_of_volume(volume),
         serve: volume.lifecycle == Lifecycle::Active,
         allowed_hosts: hosts(&volume.spec.allowed_hosts),
         attached: attached(&volume.attachments),

@@ -3,8 +3,23 @@
 //! `docs/internals/control-plane-format.md` is the description; golden files in `tests/golden` keep it
 //! stable.
 
-use crate::command::Command;
-use crate::state::State;
+use crate::command::{Command, FeatureLevel};
+use crate::data::Data;
+use crate::data::replication::RepairPolicy;
+use crate::data::snapshot::Snapshot;
+use crate::data::volume::Volume;
+use crate::ids::{ClusterId, Incarnation, MemberId, NodeName, RequestId, Revision, VolumeId};
+use crate::keys::Keys;
+use crate::nodes::Nodes;
+use crate::nodes::cordon::Cordon;
+use crate::nodes::node::Node;
+use crate::placement::balance::{Balance, Policies};
+use crate::state::{Member, RequestRecord, State};
+use crate::trash::Trash;
+use crate::trash::dropped::DroppedReplicas;
+use basalt_desired::{Reservation, SpaceReport};
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Encoding 1: a JSON document. Self-describing, so that a field can be added with a default.
 const JSON: u8 = 1;
@@ -60,35 +75,76 @@ impl Command {
     }
 }
 
-impl State {
-    /// The bytes that go into a snapshot.
-    pub fn encode(&self) -> Result<Vec<u8>, EncodeError> {
-        if basalt_clock::planted!("request-ids-lost-in-snapshot") {
-            let mut forgetful = self.clone();
-            forgetful.requests.clear();
-            return encode(&forgetful);
-        }
-        encode(self)
-    }
-
-    /// Decodes the bytes of [`State::encode`].
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut state: State = serde_json::from_slice(document(bytes)?)?;
-        state.reindex();
-        Ok(state)
-    }
-}
-
-fn encode<T: serde::Serialize>(value: &T) -> Result<Vec<u8>, EncodeError> {
+pub(crate) fn encode<T: serde::Serialize>(value: &T) -> Result<Vec<u8>, EncodeError> {
     let mut bytes = vec![JSON];
     serde_json::to_writer(&mut bytes, value)?;
     Ok(bytes)
 }
 
-fn document(bytes: &[u8]) -> Result<&[u8], DecodeError> {
+pub(crate) fn document(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     match bytes.split_first() {
         None => Err(DecodeError::Empty),
         Some((&JSON, document)) => Ok(document),
         Some((&found, _)) => Err(DecodeError::UnknownEncoding { found }),
+    }
+}
+
+/// Tables of a stored state. `serde(flatten)` cannot read them into the rooms: it would buffer the whole
+/// document, and it fails on maps whose keys are numbers.
+#[derive(Deserialize)]
+pub(crate) struct Stored {
+    cluster: Option<ClusterId>,
+    incarnation: Incarnation,
+    level: FeatureLevel,
+    revision: Revision,
+    epoch_counter: u64,
+    members: BTreeMap<MemberId, Member>,
+    retired: BTreeSet<MemberId>,
+    nodes: BTreeMap<NodeName, Node>,
+    volumes: BTreeMap<VolumeId, Volume>,
+    requests: BTreeMap<RequestId, RequestRecord>,
+    #[serde(default)]
+    cordons: BTreeMap<NodeName, Cordon>,
+    #[serde(default)]
+    snapshots: BTreeMap<VolumeId, Snapshot>,
+    #[serde(default)]
+    expendable: BTreeSet<VolumeId>,
+    #[serde(default)]
+    space: BTreeMap<VolumeId, BTreeMap<NodeName, SpaceReport>>,
+    #[serde(default)]
+    reservations: BTreeMap<VolumeId, Reservation>,
+    #[serde(default)]
+    trash: Trash,
+    #[serde(default)]
+    dropped: DroppedReplicas,
+    #[serde(default)]
+    repair: RepairPolicy,
+    #[serde(default)]
+    balance: Balance,
+    #[serde(default)]
+    keys: Keys,
+}
+
+impl From<Stored> for State {
+    fn from(mut stored: Stored) -> Self {
+        stored.trash.reindex();
+        let Stored { volumes, snapshots, expendable, space, reservations, requests, .. } = stored;
+        Self {
+            cluster: stored.cluster,
+            incarnation: stored.incarnation,
+            level: stored.level,
+            revision: stored.revision,
+            epoch_counter: stored.epoch_counter,
+            members: stored.members,
+            retired: stored.retired,
+            nodes: Nodes::restore(stored.nodes, stored.cordons),
+            data: Data::restore(volumes, snapshots, expendable, space, reservations),
+            trash: stored.trash,
+            dropped: stored.dropped,
+            policies: Policies::restore(stored.repair, stored.balance),
+            keys: stored.keys,
+            expiry: requests.iter().map(|(id, record)| (record.revision, id.clone())).collect(),
+            requests,
+        }
     }
 }

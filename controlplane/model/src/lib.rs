@@ -10,65 +10,44 @@
 //! [`Body::DeleteSnapshot`]), which puts it into the [`Trash`]; its data goes by a [`Tombstone`] that the
 //! node confirms.
 //!
-//! Begin with [`Mutation`], [`command`] and [`State::apply`]; `docs/internals/control-plane-format.md`
-//! describes the encodings.
+//! Begin with [`Mutation`], [`command`] and [`State::apply`]; `docs/internals/model.md` describes the
+//! modules, and `docs/internals/control-plane-format.md` the encodings.
 
-pub mod attachment;
 pub mod balance;
 pub mod command;
-pub mod cordon;
-pub mod disks;
 pub mod encoding;
 pub mod ids;
-pub mod key;
 pub mod mutation;
-pub mod node;
-pub mod placement;
 pub mod recovery;
 pub mod refusal;
-pub mod replication;
 pub mod report;
-pub mod reservation;
 pub mod running_time;
 pub mod scheduler;
-pub mod snapshot;
-pub mod socket;
-pub mod space;
 pub mod state;
 pub mod trash;
-pub mod volume;
 
+mod admission;
 mod apply;
-mod cache;
+mod checks;
 mod compose;
-mod copy_size;
 mod cordon_review;
-mod dataset;
+mod data;
 mod defaults;
 mod desired;
-mod health;
-mod import;
-mod index;
-mod integrity;
-mod merge;
+mod key_users;
+mod keys;
+mod news;
+mod nodes;
 mod old_levels;
-mod origin;
-mod recorded_claim;
-mod release_0_3;
-mod replica_count;
-mod replica_set;
-mod replica_view;
-mod revert;
-mod space_use;
-mod spec;
-mod sufficiency;
+mod placement;
+mod refusal_kind;
+mod tables;
+
+pub use data::{attachment, replication, reservation, snapshot, volume};
+pub use nodes::{cordon, disks, node, space};
 
 pub use apply::RenameRefusal;
-pub use attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
-pub use balance::{
-    BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, NodeTargets,
-    PlanOptions, PoolFill, RebalancePlan, RebalanceView,
-};
+pub use balance::{NodeTargets, PlanOptions, PoolFill, RebalancePlan};
 pub use basalt_desired::{CacheMode, CacheState, IntegrityReport, IoLimits, LimitsError, SocketProtocol};
 pub use basalt_desired::{
     Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PolicyPatch,
@@ -77,49 +56,55 @@ pub use basalt_desired::{
 pub use basalt_desired::{HostSecret, Login, LoginKey, NewerCopy, Proof, SpaceReport};
 pub use basalt_desired::{VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use basalt_ids::{DataKey, KeyCheck, KeyId, PoolLayout, ReplicaId, SetVersion, WrappedKey};
-pub use cache::{CacheObserved, CacheRefusal, CacheSpec};
 pub use command::{
     Body, Command, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel, Receipt, ReportNode, RequestKey,
-    VolumeChange,
+    RevertVolume,
 };
-pub use compose::Composed;
-pub use cordon::{Cordon, CordonPhase, CordonRequest, CordonReview, DrainPolicy, Presence};
-pub use dataset::Dataset;
-pub use disks::{DiskSign, Evacuation, EvacuationStage, Replacement, ReplacementStage};
+pub use compose::{Composed, place};
+pub use data::attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
+pub use data::dataset::Dataset;
+pub use data::import::{Import, ImportRefusal, ImportRequest, ImportSnapshot};
+pub use data::integrity::{Damage, Integrity, IntegrityState};
+pub use data::recorded_claim::RecordedClaim;
+pub use data::replica_set::ReplicaSet;
+pub use data::replica_view::{ReplicaState, ReplicaView};
+pub use data::replication::{
+    LinkKey, RepairPolicy, Replica, ReplicaInternal, ReplicaPolicy, ReplicaRefusal, Replication,
+    ReplicationInternal,
+};
+pub use data::reservation::KeepReservation;
+pub use data::revert::{RevertAction, RevertRefusal, RevertRequest, Reverts, former_name};
+pub use data::snapshot::Snapshot;
+pub use data::space_use::SpaceUse;
+pub use data::spec::{VolumeChange, VolumeSpec};
+pub use data::sufficiency::Need;
+pub use data::volume::{
+    AllowedHosts, AnaState, Lifecycle, PathObserved, ReclaimPolicy, Volume, VolumeHealth, VolumeIdentity,
+    VolumeObserved, VolumeState,
+};
 pub use ids::{
     BootId, Bytes, ClusterId, DiskId, DiskPath, Epoch, HostId, HostNqn, Incarnation, InstanceId, InvalidName,
     MemberId, NodeName, ObjectUid, PoolId, PoolName, RequestId, Revision, RunningTime, SnapshotName,
     Timestamp, VolumeId, VolumeName,
 };
-pub use import::{Import, ImportRefusal, ImportRequest, ImportSnapshot};
-pub use integrity::{Damage, Integrity, IntegrityState};
-pub use key::{Key, KeyChange, KeyRefusal, KeyStage, KeyUser, KeyView};
+pub use keys::{Key, KeyChange, KeyRefusal, KeyStage, KeyUser, KeyView};
 pub use mutation::Mutation;
-pub use node::{
-    AllocationUnit, DiskObserved, Liveness, Node, NodeObserved, NodeSpec, PoolObserved, PoolSpec, Problem,
+pub use nodes::cache::{CacheObserved, CacheRefusal, CacheSpec};
+pub use nodes::cordon::{Cordon, CordonPhase, CordonRequest, CordonReview, DrainPolicy, Presence};
+pub use nodes::disks::{DiskSign, Evacuation, EvacuationStage, Replacement, ReplacementStage};
+pub use nodes::node::{
+    AllocationUnit, DiskObserved, Drain, Liveness, Node, NodeObserved, NodeSpec, PoolObserved, PoolSpec,
+    Problem, SocketObserved, Tombstone,
 };
-pub use placement::{Demand, NoFit, Placement, Selector};
-pub use recorded_claim::RecordedClaim;
-pub use refusal::{Refusal, RefusalKind};
-pub use replica_set::ReplicaSet;
-pub use replica_view::{ReplicaState, ReplicaView};
-pub use replication::{
-    Drain, LinkKey, RepairPolicy, Replica, ReplicaInternal, ReplicaPolicy, ReplicaRefusal, Replication,
-    ReplicationInternal,
+pub use nodes::pools::{Demand, NoFit, Placement, Selector};
+pub use nodes::space::{CommittedSpace, OverProvisioning, Room};
+pub use placement::balance::{
+    BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, RebalanceView,
 };
+pub use refusal::Refusal;
+pub use refusal_kind::RefusalKind;
 pub use report::Report;
-pub use reservation::KeepReservation;
-pub use revert::{RevertAction, RevertRefusal, RevertRequest, RevertVolume, Reverts, former_name};
 pub use running_time::InvalidTime;
 pub use scheduler::Scheduler;
-pub use snapshot::Snapshot;
-pub use socket::SocketObserved;
-pub use space::{CommittedSpace, OverProvisioning, Room};
-pub use space_use::SpaceUse;
 pub use state::{Change, Member, Outcome, State};
-pub use sufficiency::Need;
 pub use trash::{FormerSpec, Retention, Trash, TrashItem, TrashObserved, TrashRefusal, Trashed};
-pub use volume::{
-    AllowedHosts, AnaState, Lifecycle, PathObserved, ReclaimPolicy, Tombstone, Volume, VolumeHealth,
-    VolumeIdentity, VolumeObserved, VolumeSpec, VolumeState,
-};

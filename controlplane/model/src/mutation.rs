@@ -1,14 +1,14 @@
 //! Changes that clients ask for.
 
-use crate::attachment::AttachmentChange;
-use crate::balance::BalanceRequest;
-use crate::command::{FeatureLevel, VolumeChange};
-use crate::cordon::CordonRequest;
+use crate::command::FeatureLevel;
+use crate::data::attachment::AttachmentChange;
+use crate::data::replication::RepairPolicy;
+use crate::data::spec::{VolumeChange, VolumeSpec};
 use crate::ids::{MemberId, NodeName, ObjectUid, PoolName, RunningTime, SnapshotName, VolumeId, VolumeName};
-use crate::key::KeyChange;
-use crate::node::NodeSpec;
-use crate::replication::{Drain, RepairPolicy};
-use crate::volume::VolumeSpec;
+use crate::keys::KeyChange;
+use crate::nodes::cordon::CordonRequest;
+use crate::nodes::node::{Drain, NodeSpec};
+use crate::placement::balance::BalanceRequest;
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 

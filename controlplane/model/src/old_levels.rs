@@ -13,11 +13,12 @@
 //! * It applied some commands by another rule: [`OldRule`].
 
 use crate::command::{Body, FeatureLevel, ReportNode};
+use crate::data::replication::{LinkKey, Links};
+use crate::data::spec::VolumeSpec;
+use crate::data::volume::VolumeObserved;
 use crate::ids::Bytes;
-use crate::node::{NodeObserved, PoolSpec};
+use crate::nodes::node::{NodeObserved, PoolSpec};
 use crate::refusal::Refusal;
-use crate::replication::{LinkKey, Links};
-use crate::volume::{VolumeObserved, VolumeSpec};
 use basalt_ids::PoolLayout;
 use std::borrow::Cow;
 

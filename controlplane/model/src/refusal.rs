@@ -2,13 +2,14 @@
 
 mod words;
 
-use crate::attachment::AttachmentRefusal;
 use crate::command::FeatureLevel;
+use crate::data::attachment::AttachmentRefusal;
+use crate::data::replication::ReplicaRefusal;
 use crate::ids::{
     Bytes, ClusterId, DiskPath, InstanceId, MemberId, NodeName, PoolName, SnapshotName, VolumeId, VolumeName,
 };
-use crate::placement::NoFit;
-use crate::replication::ReplicaRefusal;
+use crate::nodes::pools::NoFit;
+use crate::refusal_kind::RefusalKind;
 use crate::trash::TrashRefusal;
 use serde::{Deserialize, Serialize};
 
@@ -126,10 +127,10 @@ pub enum Refusal {
     Replica(#[from] ReplicaRefusal),
     /// Refusal about a rebalance.
     #[error(transparent)]
-    Balance(#[from] crate::balance::BalanceRefusal),
+    Balance(#[from] crate::BalanceRefusal),
     /// Refusal about a key.
     #[error(transparent)]
-    Key(#[from] crate::key::KeyRefusal),
+    Key(#[from] crate::KeyRefusal),
     /// Refusal to rename a node.
     #[error(transparent)]
     Rename(#[from] crate::RenameRefusal),
@@ -141,7 +142,7 @@ pub enum Refusal {
     Import(#[from] crate::ImportRefusal),
     /// Refusal about a cache.
     #[error(transparent)]
-    Cache(#[from] crate::cache::CacheRefusal),
+    Cache(#[from] crate::CacheRefusal),
     /// Unknown member.
     #[error("there is no member {member}")]
     NoSuchMember {
@@ -441,27 +442,6 @@ pub enum Refusal {
         /// The maximum.
         limit: u64,
     },
-}
-
-/// Kind of a refusal, for clients.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RefusalKind {
-    /// Missing object.
-    NotFound,
-    /// Conflict with an existing object.
-    Conflict,
-    /// The request is wrong in itself.
-    Invalid,
-    /// Request that is not possible in the present state and may be later.
-    Precondition,
-    /// Lack of room.
-    Exhausted,
-    /// Lack of a pool in service; there may be one later.
-    NoPool,
-    /// Topology that selects none of the pools.
-    NoMatch,
-    /// Pools that are all drained or on unschedulable nodes.
-    Closed,
 }
 
 impl Refusal {

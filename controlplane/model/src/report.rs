@@ -1,9 +1,9 @@
 //! Report of a node, as the control plane compares it with its state.
 
+use crate::data::volume::VolumeObserved;
 use crate::ids::{Epoch, Revision, VolumeId};
-use crate::node::NodeObserved;
+use crate::nodes::node::NodeObserved;
 use crate::trash::TrashObserved;
-use crate::volume::VolumeObserved;
 use basalt_desired::{NewerCopy, Reservation, SpaceReport};
 use std::collections::BTreeMap;
 

@@ -1,31 +1,37 @@
-//! The replicated state and its queries. [`State::apply`] is in the module `apply`.
+//! The replicated state, which holds the rooms (docs/internals/model.md). [`State::apply`] is in `apply`.
 
-use crate::balance::Balance;
 use crate::command::{FeatureLevel, Receipt};
-use crate::cordon::Cordon;
+use crate::data::Data;
+use crate::data::replication::RepairPolicy;
+use crate::data::reservation::KeepReservation;
+use crate::data::snapshot::Snapshot;
+use crate::data::space_use::SpaceUse;
+use crate::data::volume::{Lifecycle, Volume, VolumeObserved};
+use crate::encoding::{DecodeError, EncodeError, Stored, document, encode};
 use crate::ids::{
-    Bytes, ClusterId, DiskId, Epoch, Incarnation, MemberId, NodeName, RequestId, Revision, SnapshotName,
-    VolumeId, VolumeName,
+    ClusterId, DiskId, Epoch, Incarnation, MemberId, NodeName, RequestId, Revision, SnapshotName, VolumeId,
+    VolumeName,
 };
-use crate::index::{Index, Listing};
-use crate::key::Key;
-use crate::node::Node;
-use crate::old_levels;
-use crate::placement::{Demand, Placement};
+use crate::keys::{Key, Keys};
+use crate::nodes::Nodes;
+use crate::nodes::cordon::Cordon;
+use crate::nodes::node::{Node, Tombstone};
+use crate::nodes::pools::Placement;
+use crate::nodes::space::{CommittedSpace, Room};
+use crate::old_levels::{self, OldRule};
+use crate::placement::Pools;
+use crate::placement::balance::Policies;
 use crate::refusal::Refusal;
-use crate::replication::{Drain, RepairPolicy, ReplicaPolicy, Replication};
-use crate::snapshot::Snapshot;
-use crate::space::{CommittedSpace, Room};
 use crate::trash::Trash;
-use crate::volume::{Lifecycle, Tombstone, Volume, VolumeObserved};
-use basalt_desired::{Reservation, SpaceReport};
-use basalt_ids::{KeyId, ReplicaId};
+use crate::trash::dropped::DroppedReplicas;
+use basalt_desired::Reservation;
+use basalt_ids::{KeyId, WrappedKey};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
 /// State of the cluster. Equal on all members at the same revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Stored")]
 pub struct State {
     pub(crate) cluster: Option<ClusterId>,
     pub(crate) incarnation: Incarnation,
@@ -34,48 +40,22 @@ pub struct State {
     pub(crate) epoch_counter: u64,
     pub(crate) members: BTreeMap<MemberId, Member>,
     pub(crate) retired: BTreeSet<MemberId>,
-    pub(crate) nodes: BTreeMap<NodeName, Node>,
-    /// Cordons by machine. One that runs only a member is not among the nodes.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) cordons: BTreeMap<NodeName, Cordon>,
-    pub(crate) volumes: BTreeMap<VolumeId, Volume>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) snapshots: BTreeMap<VolumeId, Snapshot>,
-    /// Snapshots that are deleted when their space is needed.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) expendable: BTreeSet<VolumeId>,
-    /// Last measurement of each replica of a volume or snapshot, by its node.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) space: BTreeMap<VolumeId, BTreeMap<NodeName, SpaceReport>>,
-    /// Reservations by volume; a volume without one has the default.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) reservations: BTreeMap<VolumeId, Reservation>,
-    #[serde(default, skip_serializing_if = "Trash::is_untouched")]
+    #[serde(flatten)]
+    pub(crate) nodes: Nodes,
+    #[serde(flatten)]
+    pub(crate) data: Data,
+    #[serde(skip_serializing_if = "Trash::is_untouched")]
     pub(crate) trash: Trash,
-    /// Tombstones of replicas by node, until the node confirms them.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) dropped: BTreeMap<NodeName, BTreeMap<VolumeId, Dropped>>,
-    #[serde(default, skip_serializing_if = "RepairPolicy::is_default")]
-    pub(crate) repair: RepairPolicy,
-    #[serde(default, skip_serializing_if = "Balance::is_default")]
-    pub(crate) balance: Balance,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) keys: BTreeMap<KeyId, Key>,
+    #[serde(skip_serializing_if = "DroppedReplicas::is_empty")]
+    pub(crate) dropped: DroppedReplicas,
+    #[serde(flatten)]
+    pub(crate) policies: Policies,
+    #[serde(skip_serializing_if = "Keys::is_empty")]
+    pub(crate) keys: Keys,
     pub(crate) requests: BTreeMap<RequestId, RequestRecord>,
-    /// Index that is derived from the rest: rebuilt after decoding.
+    /// Index of the requests by revision.
     #[serde(skip)]
-    pub(crate) index: Index,
-}
-
-/// Replica of a volume or snapshot that its node must delete.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Dropped {
-    pub(crate) tombstone: Tombstone,
-    /// Id of the replica, if the volume itself is not deleted.
-    pub(crate) replica: Option<ReplicaId>,
-    /// Snapshot that the node takes of the replica first. It goes to the trash once the replica is deleted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) saved_as: Option<Box<Snapshot>>,
+    pub(crate) expiry: BTreeMap<Revision, RequestId>,
 }
 
 /// A member of the raft group, as the others reach it.
@@ -176,7 +156,7 @@ impl State {
     /// Maximum number of nodes.
     pub const MAX_NODES: usize = 1_024;
     /// Maximum number of volumes, including those that are released or being deleted.
-    pub const MAX_VOLUMES: usize = 131_072;
+    pub const MAX_VOLUMES: usize = Data::VOLUMES_MAX;
     /// Maximum number of snapshots, including those that are released or being deleted.
     pub const MAX_SNAPSHOTS: usize = 65_536;
     /// Maximum number of members ever listed at once.
@@ -192,20 +172,14 @@ impl State {
             epoch_counter: 0,
             members: BTreeMap::new(),
             retired: BTreeSet::new(),
-            nodes: BTreeMap::new(),
-            cordons: BTreeMap::new(),
-            volumes: BTreeMap::new(),
-            snapshots: BTreeMap::new(),
-            expendable: BTreeSet::new(),
-            space: BTreeMap::new(),
-            reservations: BTreeMap::new(),
+            nodes: Nodes::default(),
+            data: Data::default(),
             trash: Trash::default(),
-            dropped: BTreeMap::new(),
-            repair: RepairPolicy::default(),
-            balance: Balance::default(),
-            keys: BTreeMap::new(),
+            dropped: DroppedReplicas::default(),
+            policies: Policies::default(),
+            keys: Keys::default(),
             requests: BTreeMap::new(),
-            index: Index::default(),
+            expiry: BTreeMap::new(),
         }
     }
 
@@ -251,65 +225,7 @@ impl State {
 
     /// The nodes by name.
     pub fn nodes(&self) -> &BTreeMap<NodeName, Node> {
-        &self.nodes
-    }
-
-    /// The volumes by id.
-    pub fn volumes(&self) -> &BTreeMap<VolumeId, Volume> {
-        &self.volumes
-    }
-
-    /// The volume of this name.
-    pub fn volume_named(&self, name: &VolumeName) -> Option<&Volume> {
-        self.index.by_name.get(name).and_then(|id| self.volumes.get(id))
-    }
-
-    /// The volumes that have a name, from the one after `after` on, by name.
-    pub fn named_volumes(&self, after: Option<&VolumeName>) -> impl Iterator<Item = &Volume> {
-        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.index.by_name.range((start, Bound::Unbounded)).filter_map(|(_, id)| self.volumes.get(id))
-    }
-
-    /// The volumes that were released, from the one after `after` on, by id.
-    pub fn released_volumes(&self, after: Option<VolumeId>) -> impl Iterator<Item = &Volume> {
-        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let rest = self.volumes.range((start, Bound::Unbounded));
-        rest.map(|(_, volume)| volume).filter(|volume| volume.lifecycle == Lifecycle::Released)
-    }
-
-    /// The volumes whose data is on this node, by id.
-    pub fn volumes_on(&self, node: &NodeName) -> impl Iterator<Item = &Volume> {
-        self.index.by_node.get(node).into_iter().flatten().filter_map(|id| self.volumes.get(id))
-    }
-
-    /// The snapshots by id.
-    pub fn snapshots(&self) -> &BTreeMap<VolumeId, Snapshot> {
-        &self.snapshots
-    }
-
-    /// The snapshot of this name.
-    pub fn snapshot_named(&self, name: &SnapshotName) -> Option<&Snapshot> {
-        self.index.snapshots_by_name.get(name).and_then(|id| self.snapshots.get(id))
-    }
-
-    /// The snapshots that have a name, from the one after `after` on, by name.
-    pub fn named_snapshots(&self, after: Option<&SnapshotName>) -> impl Iterator<Item = &Snapshot> {
-        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let named = self.index.snapshots_by_name.range((start, Bound::Unbounded));
-        named.filter_map(|(_, id)| self.snapshots.get(id))
-    }
-
-    /// The snapshots that were released, from the one after `after` on, by id.
-    pub fn released_snapshots(&self, after: Option<VolumeId>) -> impl Iterator<Item = &Snapshot> {
-        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let rest = self.snapshots.range((start, Bound::Unbounded)).map(|(_, snapshot)| snapshot);
-        rest.filter(|snapshot| snapshot.lifecycle == Lifecycle::Released)
-    }
-
-    /// The snapshots whose data is on this node, by id.
-    pub fn snapshots_on(&self, node: &NodeName) -> impl Iterator<Item = &Snapshot> {
-        let ids = self.index.snapshots_by_node.get(node).into_iter().flatten();
-        ids.filter_map(|id| self.snapshots.get(id))
+        self.nodes.all()
     }
 
     /// Deleted volumes and snapshots whose data is kept or being purged.
@@ -321,102 +237,23 @@ impl State {
     /// replicas, in this sequence.
     pub fn tombstones_on(&self, node: &NodeName) -> impl Iterator<Item = &Tombstone> {
         let forgotten = self.nodes.get(node).into_iter().flat_map(|node| &node.forgotten);
-        let going = self.datasets_on(node).filter_map(|dataset| match dataset.lifecycle {
+        let going = self.data.datasets_on(node).filter_map(|dataset| match dataset.lifecycle {
             Lifecycle::Deleting(tombstone) => Some(tombstone),
             Lifecycle::Active | Lifecycle::Released => None,
         });
         let purges = self.trash.on(node).filter_map(|entry| entry.purge.as_ref());
-        going.chain(purges).chain(forgotten).chain(self.dropped_on(node))
-    }
-
-    /// Tombstones of replicas that a node has not confirmed.
-    pub(crate) fn dropped_on(&self, node: &NodeName) -> impl Iterator<Item = &Tombstone> {
-        self.dropped.get(node).into_iter().flatten().map(|(_, copy)| &copy.tombstone)
+        going.chain(purges).chain(forgotten).chain(self.dropped.tombstones_on(node))
     }
 
     /// Rules for replacements and rebuilds.
     pub fn repair_policy(&self) -> RepairPolicy {
-        self.repair
-    }
-
-    /// The snapshots of a volume, by id.
-    pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = &Snapshot> {
-        let ids = self.index.snapshots_by_source.get(&volume).into_iter().flatten();
-        ids.filter_map(|id| self.snapshots.get(id))
-    }
-
-    /// Ids of the volumes, then of the snapshots with a replica on this node.
-    pub fn ids_on(&self, node: &NodeName) -> impl Iterator<Item = VolumeId> {
-        let sets = [self.index.by_node.get(node), self.index.snapshots_by_node.get(node)];
-        sets.into_iter().flatten().flatten().copied()
-    }
-
-    /// Last report of a node about its replica of a volume or snapshot that is in use.
-    pub fn last_report(&self, node: &NodeName, id: VolumeId) -> Option<&VolumeObserved> {
-        self.dataset(id)
-            .filter(|dataset| *dataset.lifecycle == Lifecycle::Active)?
-            .replicas
-            .on(node)?
-            .observed
-    }
-
-    /// Record of the mirror of a volume or snapshot, if it has one.
-    pub(crate) fn replication(&self, id: VolumeId) -> Option<&Replication> {
-        self.dataset(id)?.replicas.mirror()
+        self.policies.repair()
     }
 
     /// Returns true if a node has a replica of a volume or snapshot, or has yet to delete one.
     pub(crate) fn has_copy(&self, node: &NodeName, id: VolumeId) -> bool {
-        self.replication(id).is_some_and(|replication| replication.on(node).is_some())
-            || self.dropped.get(node).is_some_and(|dropped| dropped.contains_key(&id))
-    }
-
-    pub(crate) fn is_live(&self, node: &NodeName) -> bool {
-        self.nodes.get(node).is_some_and(|node| node.liveness.is_live())
-    }
-
-    /// Number of replicated volumes whose target a node is.
-    pub(crate) fn targets_on(&self, node: &NodeName) -> u32 {
-        self.index.targets.get(node).copied().unwrap_or_default()
-    }
-
-    /// Returns true if a drain or cordon moves targets away from the replicas in this pool.
-    pub(crate) fn sheds_targets(&self, placement: &Placement) -> bool {
-        let node = self.nodes.get(&placement.node);
-        node.is_some_and(|node| node.drains.contains(&Drain::Targets) || node.is_drained(&placement.pool))
-            || self.cordons.contains_key(&placement.node)
-    }
-
-    /// Zone of a pool: the value of this label. Pools without it count as one zone.
-    pub(crate) fn zone(&self, placement: &Placement, label: Option<&str>) -> Option<&String> {
-        let label = label.unwrap_or(ReplicaPolicy::ZONE_LABEL);
-        self.nodes.get(&placement.node)?.spec.pools.get(&placement.pool)?.labels.get(label)
-    }
-
-    /// Claim that a new replica would have on a pool.
-    pub(crate) fn claim_of(&self, placement: &Placement, demand: Demand) -> CommittedSpace {
-        let pool = self.nodes.get(&placement.node).and_then(|node| node.pool(&placement.pool));
-        demand.claim(pool.map_or(Volume::SIZE_UNIT, |pool| pool.allocation_unit)).unwrap_or_default()
-    }
-
-    /// Claims of volumes and snapshots on a pool.
-    pub fn claim(&self, placement: &Placement) -> CommittedSpace {
-        self.index.claims.get(placement).copied().unwrap_or_default()
-    }
-
-    /// Space that the snapshots of a volume claim in a pool. Their copies outlast the volume's replica there
-    /// while the volume lacks redundancy.
-    pub(crate) fn claimed_by_snapshots(&self, volume: VolumeId, placement: &Placement) -> Bytes {
-        let present =
-            self.snapshots_of(volume).filter(|snapshot| snapshot.placements().any(|at| at == placement));
-        Bytes(present.map(|snapshot| snapshot.footprint.0).fold(0, u64::saturating_add))
-    }
-
-    /// The room of a pool, from its node's last report; `None` for an unknown pool.
-    pub fn room(&self, placement: &Placement) -> Option<Room> {
-        let node = self.nodes.get(&placement.node)?;
-        let spec = node.spec.pools.get(&placement.pool)?;
-        Some(Room::new(node.pool(&placement.pool)?, spec.over_provisioning, self.claim(placement)))
+        self.data.replication(id).is_some_and(|replication| replication.on(node).is_some())
+            || self.dropped.get(node, id).is_some()
     }
 
     /// Outcome of a request that was applied within the window: revision, checksum of the request, answer.
@@ -430,14 +267,158 @@ impl State {
         Epoch { incarnation: self.incarnation.0, counter: self.epoch_counter }
     }
 
-    /// Recomputes the derived fields.
-    pub(crate) fn reindex(&mut self) {
-        let mut index = Index::default();
-        let datasets =
-            self.volumes.values().map(Volume::dataset).chain(self.snapshots.values().map(Snapshot::dataset));
-        datasets.for_each(|dataset| index.note(dataset, Listing::Add));
-        self.trash.reindex();
-        index.expiry = self.requests.iter().map(|(id, record)| (record.revision, id.clone())).collect();
-        self.index = index;
+    /// Origin of a clone, while that exists.
+    pub(crate) fn origin_of(&self, clone: VolumeId) -> Option<&Snapshot> {
+        self.data.origin_of(clone).filter(|_| self.has_origins())
+    }
+
+    /// Clones of a snapshot, by id.
+    pub(crate) fn clones_of(&self, origin: VolumeId) -> impl Iterator<Item = &Volume> {
+        self.data.clones_of(origin).filter(|_| self.has_origins())
+    }
+
+    /// Returns the view in which space is counted and replicas are placed.
+    pub(crate) fn pools(&self) -> Pools<'_> {
+        Pools::new(&self.nodes, &self.data, self.has_origins())
+    }
+
+    fn has_origins(&self) -> bool {
+        !OldRule::NoOrigins.holds_at(self.level)
+    }
+
+    /// The keys by id.
+    pub fn keys(&self) -> &BTreeMap<KeyId, Key> {
+        self.keys.all()
+    }
+
+    /// The cordons by node.
+    pub fn cordons(&self) -> &BTreeMap<NodeName, Cordon> {
+        self.nodes.cordons()
+    }
+
+    /// Returns true if a node is released for a drain, is about to be, or has not caught up since.
+    pub fn counts_as_down(&self, node: &NodeName) -> bool {
+        self.nodes.counts_as_down(node)
+    }
+
+    /// Returns the space of a volume or snapshot in each pool that has measured it.
+    pub fn space_of(&self, id: VolumeId) -> Vec<SpaceUse> {
+        self.data.space_of(id)
+    }
+
+    /// Returns the ids of the measured volumes and snapshots after `after`, in ascending order.
+    pub fn measured_ids(&self, after: Option<VolumeId>) -> impl Iterator<Item = VolumeId> {
+        self.data.measured_ids(after)
+    }
+
+    /// Returns the reservation of a volume.
+    pub fn reservation(&self, volume: VolumeId) -> Reservation {
+        self.data.reservation(volume)
+    }
+
+    /// Returns true if a request would change anything: false for one that was applied, is late, or comes
+    /// from a target that was replaced.
+    pub fn lacks_reservation(&self, request: &KeepReservation) -> bool {
+        self.data.lacks_reservation(request)
+    }
+
+    /// The volumes by id.
+    pub fn volumes(&self) -> &BTreeMap<VolumeId, Volume> {
+        self.data.volumes()
+    }
+
+    /// The volume of this name.
+    pub fn volume_named(&self, name: &VolumeName) -> Option<&Volume> {
+        self.data.volume_named(name)
+    }
+
+    /// The volumes that have a name, from the one after `after` on, by name.
+    pub fn named_volumes(&self, after: Option<&VolumeName>) -> impl Iterator<Item = &Volume> {
+        self.data.named_volumes(after)
+    }
+
+    /// The volumes that were released, from the one after `after` on, by id.
+    pub fn released_volumes(&self, after: Option<VolumeId>) -> impl Iterator<Item = &Volume> {
+        self.data.released_volumes(after)
+    }
+
+    /// The volumes whose data is on this node, by id.
+    pub fn volumes_on(&self, node: &NodeName) -> impl Iterator<Item = &Volume> {
+        self.data.volumes_on(node)
+    }
+
+    /// The snapshots by id.
+    pub fn snapshots(&self) -> &BTreeMap<VolumeId, Snapshot> {
+        self.data.snapshots()
+    }
+
+    /// The snapshot of this name.
+    pub fn snapshot_named(&self, name: &SnapshotName) -> Option<&Snapshot> {
+        self.data.snapshot_named(name)
+    }
+
+    /// The snapshots that have a name, from the one after `after` on, by name.
+    pub fn named_snapshots(&self, after: Option<&SnapshotName>) -> impl Iterator<Item = &Snapshot> {
+        self.data.named_snapshots(after)
+    }
+
+    /// The snapshots that were released, from the one after `after` on, by id.
+    pub fn released_snapshots(&self, after: Option<VolumeId>) -> impl Iterator<Item = &Snapshot> {
+        self.data.released_snapshots(after)
+    }
+
+    /// The snapshots whose data is on this node, by id.
+    pub fn snapshots_on(&self, node: &NodeName) -> impl Iterator<Item = &Snapshot> {
+        self.data.snapshots_on(node)
+    }
+
+    /// Ids of the volumes, then of the snapshots with a replica on this node.
+    pub fn ids_on(&self, node: &NodeName) -> impl Iterator<Item = VolumeId> {
+        self.data.ids_on(node)
+    }
+
+    /// Last report of a node about its replica of a volume or snapshot that is in use.
+    pub fn last_report(&self, node: &NodeName, id: VolumeId) -> Option<&VolumeObserved> {
+        self.data.last_report(node, id)
+    }
+
+    /// Claims of volumes and snapshots on a pool.
+    pub fn claim(&self, placement: &Placement) -> CommittedSpace {
+        self.data.claim(placement)
+    }
+
+    /// Returns true if a volume with this key is served.
+    pub fn is_key_served(&self, id: KeyId) -> bool {
+        self.data.is_key_served(id)
+    }
+
+    /// Newest wrap of a key.
+    pub fn wrapped_key(&self, id: Option<KeyId>) -> Option<&WrappedKey> {
+        self.keys.wrapped_key(id)
+    }
+
+    /// The keys from the one after `after` on, by id.
+    pub fn keys_after(&self, after: Option<KeyId>) -> impl Iterator<Item = (&KeyId, &Key)> {
+        self.keys.keys_after(after)
+    }
+
+    /// The room of a pool, from its node's last report; `None` for an unknown pool.
+    pub fn room(&self, placement: &Placement) -> Option<Room> {
+        self.pools().room(placement)
+    }
+
+    /// The bytes that go into a snapshot.
+    pub fn encode(&self) -> Result<Vec<u8>, EncodeError> {
+        if basalt_clock::planted!("request-ids-lost-in-snapshot") {
+            let mut forgetful = self.clone();
+            forgetful.requests.clear();
+            return encode(&forgetful);
+        }
+        encode(self)
+    }
+
+    /// Decodes the bytes of [`State::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        Ok(serde_json::from_slice(document(bytes)?)?)
     }
 }

@@ -1,29 +1,27 @@
 //! Commands about attachments.
 
-use super::Context;
-use crate::attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
+use super::Applier;
 use crate::command::Receipt;
+use crate::data::attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
+use crate::data::volume::{AllowedHosts, Volume};
 use crate::ids::{NodeName, ObjectUid, VolumeName};
 use crate::refusal::Refusal;
-use crate::state::State;
-use crate::volume::{AllowedHosts, Volume};
 use basalt_desired::{HostSecret, Login};
 use std::collections::BTreeSet;
 
-impl State {
+impl Applier<'_> {
     pub(super) fn set_attachments(
         &mut self,
-        context: &mut Context<'_>,
         name: &VolumeName,
         uid: Option<&ObjectUid>,
         change: &AttachmentChange,
     ) -> Result<Receipt, Refusal> {
-        let volume = self.active(name, uid)?;
+        let volume = self.state.active(name, uid)?;
         if volume.attachments.version != change.replaces {
             return Err(AttachmentRefusal::Overtaken.into());
         }
         check_distinct(&change.attachments)?;
-        let attachments = volume.attachments.after(change, context.revision);
+        let attachments = volume.attachments.after(change, self.revision);
         if attachments.all().count() > Attachments::MAX {
             return Err(AttachmentRefusal::TooMany.into());
         }
@@ -32,27 +30,27 @@ impl State {
         let (id, node) = (volume.id, volume.placement.node.clone());
         // The generation is not raised: a node refuses a lower one, so a recovery from a backup would stop
         // every volume whose pod has moved since.
-        self.touch_volume(context, id, |volume| {
+        self.touch_volume(id, |volume| {
             volume.attachments = attachments;
             // Virtual machines and the hosts of Secrets write without marking the volume as initialized.
             volume.blank &= !change.initialized && !change.has_sockets() && change.secrets.is_empty();
         });
-        self.mark_desired_changed(context, id);
-        self.detach_from_lost(context, &node);
+        self.mark_desired_changed(id);
+        self.detach_from_lost(&node);
         Ok(Receipt::Volume { id })
     }
 
     /// Completes the detaches that wait for disks which were declared lost: no data is left to protect.
-    pub(super) fn detach_from_lost(&mut self, context: &mut Context<'_>, name: &NodeName) {
-        let Some(node) = self.nodes.get(name) else { return };
+    pub(super) fn detach_from_lost(&mut self, name: &NodeName) {
+        let Some(node) = self.state.nodes.get(name) else { return };
         let waits = |volume: &&Volume| {
             volume.replication.is_none()
                 && !volume.attachments.detaching.is_empty()
                 && node.is_lost(&volume.placement.pool)
         };
-        let ids: Vec<_> = self.volumes_on(name).filter(waits).map(|volume| volume.id).collect();
+        let ids: Vec<_> = self.state.volumes_on(name).filter(waits).map(|volume| volume.id).collect();
         for id in ids {
-            self.touch_volume(context, id, |volume| volume.attachments.detaching.clear());
+            self.touch_volume(id, |volume| volume.attachments.detaching.clear());
         }
     }
 }

@@ -1,27 +1,25 @@
 //! Data loss that an administrator accepts: of all in-sync replicas, or of unflushed writes that only an
 //! unresponsive replica may have.
 
-use super::Context;
+use super::Applier;
 use crate::command::Receipt;
+use crate::data::merge::{check_choice, check_newest};
+use crate::data::replication::ReplicaRefusal;
+use crate::data::snapshot::Snapshot;
 use crate::ids::{Bytes, NodeName, SnapshotName, VolumeId, VolumeName};
-use crate::merge::{check_choice, check_newest};
-use crate::node::Problem;
+use crate::nodes::node::Problem;
+use crate::nodes::pools::Placement;
 use crate::old_levels::OldRule;
-use crate::placement::Placement;
 use crate::refusal::Refusal;
-use crate::replication::ReplicaRefusal;
-use crate::snapshot::Snapshot;
-use crate::state::State;
 use basalt_clock::{mark, planted};
 use basalt_ids::ReplicaId;
 use std::collections::BTreeSet;
 
-impl State {
+impl Applier<'_> {
     /// Makes the chosen replica the only one, and moves the others to the trash. If a takeover is waiting, it
     /// continues without the unresponsive members instead.
     pub(super) fn accept_loss(
         &mut self,
-        context: &mut Context<'_>,
         name: &VolumeName,
         node: &NodeName,
         trash_ids: &[VolumeId],
@@ -39,11 +37,11 @@ impl State {
                     target.node()
                 )));
             }
-            self.give_up_awaited(context, id, chosen.id, cause);
+            self.give_up_awaited(id, chosen.id, cause);
             return Ok(Receipt::Volume { id });
         }
         check_choice(volume, replication, chosen).map_err(refusal)?;
-        if !OldRule::NoMemberRecords.holds_at(self.level) {
+        if !OldRule::NoMemberRecords.holds_at(self.state.level) {
             check_newest(volume, replication, chosen).map_err(refusal)?;
         }
         let losers =
@@ -51,65 +49,56 @@ impl State {
         let losers: Vec<_> = losers.map(|loser| (loser.placement.clone(), loser.size())).collect();
         let (chosen, highest) = (chosen.id, replication.highest_version(epoch));
         mark!("failover-loss-accepted");
-        self.end_verification(context, id, |replication| {
+        self.end_verification(id, |replication| {
             // The gap tells the mirror that the logs of missed writes are void.
             replication.set_version.0 = highest.0.saturating_add(1);
             replication.commit(&BTreeSet::from([chosen]));
         });
-        self.name_target(context, id, chosen, Some(cause));
-        self.remove_replicas(context, id, |replica| replica.id != chosen);
+        self.name_target(id, chosen, Some(cause));
+        self.remove_replicas(id, |replica| replica.id != chosen);
         for ((placement, size), trash_id) in losers.into_iter().zip(trash_ids) {
-            self.save_dropped(context, id, placement, size, *trash_id);
+            self.save_dropped(id, placement, size, *trash_id);
         }
         Ok(Receipt::Volume { id })
     }
 
     /// Drops the members that a takeover waits for. The others are fenced, so no dropped member can be a
     /// target that still serves.
-    pub(super) fn give_up_awaited(
-        &mut self,
-        context: &mut Context<'_>,
-        id: VolumeId,
-        target: ReplicaId,
-        cause: Problem,
-    ) {
-        let Some(epoch) = self.volumes.get(&id).map(|volume| volume.epoch) else { return };
+    pub(super) fn give_up_awaited(&mut self, id: VolumeId, target: ReplicaId, cause: Problem) {
+        let Some(epoch) = self.state.volumes().get(&id).map(|volume| volume.epoch) else { return };
         mark!("failover-awaited-member-given-up");
-        self.touch_replicas(context, id, |replication| {
+        self.touch_replicas(id, |replication| {
             let awaited: BTreeSet<_> = replication.awaited(epoch).map(|member| member.id).collect();
             replication.commit(&(&replication.members().map(|member| member.id).collect() - &awaited));
         });
-        self.name_target(context, id, target, Some(cause));
+        self.name_target(id, target, Some(cause));
     }
 
     /// Tells a node to snapshot a dropped replica before it executes the replica's tombstone. The data needs
     /// its own id in the trash, because the node may get a new replica of the volume.
     pub(super) fn save_dropped(
         &mut self,
-        context: &Context<'_>,
         id: VolumeId,
         placement: Placement,
         size: Bytes,
         trash_id: VolumeId,
     ) {
-        let Some(volume) = self.volumes.get(&id).filter(|volume| {
+        let Some(volume) = self.state.volumes().get(&id).filter(|volume| {
             self.retention_of(&volume.name, id).0 > 0 && !planted!("failover-loser-deleted")
         }) else {
             return;
         };
-        let Some(dropped) = self.dropped.get_mut(&placement.node).and_then(|all| all.get_mut(&id)) else {
-            return;
-        };
+
         let named = SnapshotName::new(format!("{}-copy-on-{}", volume.name, placement.node));
         let Ok(name) = named.or_else(|_| SnapshotName::new(volume.name.as_str())) else { return };
-        let now = context.command.issued_at;
-        dropped.saved_as = Some(Box::new(Snapshot {
+        let now = self.command.issued_at;
+        self.state.dropped.save_as(Snapshot {
             source: id,
             size: size.max(volume.size),
             key: volume.key,
             policy: volume.snapshot_policy(),
             epoch: volume.epoch,
-            ..Snapshot::new(trash_id, name, volume.name.clone(), placement, now, context.revision)
-        }));
+            ..Snapshot::new(trash_id, name, volume.name.clone(), placement, now, self.revision)
+        });
     }
 }

@@ -2,83 +2,84 @@
 //!
 //! Nothing is deleted here. Content that a revert has replaced stays as a released volume.
 
-use super::Context;
-use crate::attachment::Attachments;
-use crate::dataset::Dataset;
+use super::Applier;
+use crate::data::attachment::Attachments;
+use crate::data::dataset::Dataset;
+use crate::data::merge::{Evidence, Facts, Role};
+use crate::data::revert::Reverts;
+use crate::data::snapshot::Snapshot;
+use crate::data::volume::{Lifecycle, Volume};
 use crate::ids::{Bytes, VolumeId, VolumeName};
-use crate::merge::{Evidence, Facts, Role};
 use crate::old_levels::OldRule;
-use crate::revert::Reverts;
-use crate::snapshot::Snapshot;
-use crate::state::State;
-use crate::volume::{Lifecycle, Volume};
 
-impl State {
+impl Applier<'_> {
     /// Brings the state up to evidence behind which it [lags](Self::lags).
-    pub(super) fn merge(&mut self, context: &mut Context<'_>, evidence: &Evidence<'_>) {
+    pub(super) fn merge(&mut self, evidence: &Evidence<'_>) {
         let id = evidence.id;
-        self.revive(context, evidence);
-        self.touch_snapshot(context, id, |it| it.generation = evidence.generation_after(it.generation));
-        self.touch_volume(context, id, |volume| {
+        self.revive(evidence);
+        self.touch_snapshot(id, |it| it.generation = evidence.generation_after(it.generation));
+        self.touch_volume(id, |volume| {
             volume.generation = evidence.generation_after(volume.generation);
             grow_to(volume, evidence.size());
         });
-        if let Some(reverts) = self.volumes.get(&id).and_then(|volume| evidence.newer_reverts(volume)) {
-            self.adopt_reverts(context, evidence, reverts.clone());
+        if let Some(reverts) = self.state.volumes().get(&id).and_then(|volume| evidence.newer_reverts(volume))
+        {
+            self.adopt_reverts(evidence, reverts.clone());
         }
-        let known = self.reservation(id);
-        if let Some(facts) = self.volumes.get(&id).and_then(|volume| evidence.newer_adoption(volume, &known))
+        let known = self.state.reservation(id);
+        if let Some(facts) =
+            self.state.volumes().get(&id).and_then(|volume| evidence.newer_adoption(volume, &known))
         {
             self.reset_reservation(id, evidence.adopted);
             // The deletion before that adoption has taken the kept content with it.
             if let Some(stored) = facts.reverts.as_ref().filter(|reverts| reverts.kept.is_none()) {
-                self.touch_volume(context, id, |volume| {
+                self.touch_volume(id, |volume| {
                     let same = volume.reverts.iter_mut().filter(|own| own.last.number == stored.last.number);
                     same.for_each(|own| own.kept = None);
                 });
             }
-            self.adopt_owner(context, evidence, facts.clone());
+            self.adopt_owner(evidence, facts.clone());
             if facts.role == Role::Former {
-                self.touch_volume(context, id, |volume| volume.name = volume.former_name());
+                self.touch_volume(id, |volume| volume.name = volume.former_name());
             }
         }
-        self.mark_desired_changed(context, id);
+        self.mark_desired_changed(id);
     }
 
     /// Sends a changed provenance to the nodes.
-    pub(super) fn note_provenance(&self, context: &mut Context<'_>, id: VolumeId) {
-        if !OldRule::NoNewerDisks.holds_at(self.level) {
-            self.mark_desired_changed(context, id);
+    pub(super) fn note_provenance(&mut self, id: VolumeId) {
+        if !OldRule::NoNewerDisks.holds_at(self.state.level) {
+            self.mark_desired_changed(id);
         }
     }
 
     /// Takes data out of the trash that has come back since. A volume stays released until it gets its owner,
     /// and a snapshot if its owner is unknown or its name is taken.
-    fn revive(&mut self, context: &mut Context<'_>, evidence: &Evidence<'_>) {
+    fn revive(&mut self, evidence: &Evidence<'_>) {
         let id = evidence.id;
-        let Some(entry) = self.trash.take(id) else { return };
+        let Some(entry) = self.state.trash.take(id) else { return };
         match entry.data {
             Dataset::Volume(volume) => {
                 let volume = Volume { lifecycle: Lifecycle::Released, ..*volume };
-                self.put_back(context, Dataset::Volume(Box::new(volume)), entry.deleted);
-                self.disown(context, id);
+                self.put_back(Dataset::Volume(Box::new(volume)), entry.deleted);
+                self.disown(id);
             }
             Dataset::Snapshot(snapshot) => {
                 let name = evidence.parsed_name().unwrap_or_else(|| snapshot.name.clone());
-                let in_use = evidence.is_active(false) && self.snapshot_named(&name).is_none();
+                let in_use = evidence.is_active(false) && self.state.snapshot_named(&name).is_none();
                 let lifecycle = if in_use { Lifecycle::Active } else { Lifecycle::Released };
                 let uid = evidence.stored_owner().filter(|_| in_use).cloned();
                 let snapshot = Snapshot { name, uid, lifecycle, ..*snapshot };
-                self.put_back(context, Dataset::Snapshot(Box::new(snapshot)), entry.deleted);
+                self.put_back(Dataset::Snapshot(Box::new(snapshot)), entry.deleted);
             }
         }
     }
 
     /// Gives a volume the name, owner and hosts of its disks. Another owner's hosts lose their access. The
     /// volume is released if the disks say so, or its name is taken.
-    fn adopt_owner(&mut self, context: &mut Context<'_>, evidence: &Evidence<'_>, facts: Facts) {
-        let (id, volume) = (evidence.id, &self.volumes[&evidence.id]);
-        let is_free = |name: &VolumeName| self.volume_named(name).is_none_or(|holder| holder.id == id);
+    fn adopt_owner(&mut self, evidence: &Evidence<'_>, facts: Facts) {
+        let (id, volume) = (evidence.id, &self.state.volumes()[&evidence.id]);
+        let is_free = |name: &VolumeName| self.state.volume_named(name).is_none_or(|holder| holder.id == id);
         let name = evidence.parsed_name().filter(|name| evidence.is_active(false) && is_free(name));
         if volume.lifecycle == Lifecycle::Active
             && Some(&volume.name) == name.as_ref()
@@ -86,52 +87,52 @@ impl State {
         {
             return;
         }
-        self.disown(context, id);
+        self.disown(id);
         let Some(name) = name else { return };
-        let epoch = self.issue_epoch();
-        self.touch_volume(context, id, |volume| {
+        let epoch = self.state.issue_epoch();
+        self.touch_volume(id, |volume| {
             (volume.name, volume.uid, volume.lifecycle, volume.epoch) =
                 (name, facts.uid, Lifecycle::Active, epoch);
             (volume.attachments.version, volume.blank, volume.claim_record) = (0, false, None);
             volume.spec.allowed_hosts = facts.hosts.unwrap_or_default();
         });
-        self.stop_keeping(context, id);
+        self.stop_keeping(id);
     }
 
     /// Releases a volume without waiting for its detachment: the disks show that this has happened.
-    fn disown(&mut self, context: &mut Context<'_>, id: VolumeId) {
-        self.touch_volume(context, id, |volume| {
+    fn disown(&mut self, id: VolumeId) {
+        self.touch_volume(id, |volume| {
             let Attachments { version, revision, .. } = volume.attachments;
             volume.attachments = Attachments { version, revision, ..Attachments::default() };
         });
-        self.release_data(context, id);
+        self.release_data(id);
     }
 
     /// Takes the reverts of a volume's disks. If they have made it the present content, it takes the place
     /// of the volume that has its history.
-    fn adopt_reverts(&mut self, context: &mut Context<'_>, evidence: &Evidence<'_>, reverts: Reverts) {
+    fn adopt_reverts(&mut self, evidence: &Evidence<'_>, reverts: Reverts) {
         let id = evidence.id;
         let returns = evidence.is_active(false)
-            && self.volumes.get(&id).is_some_and(|it| it.lifecycle == Lifecycle::Released);
+            && self.state.volumes().get(&id).is_some_and(|it| it.lifecycle == Lifecycle::Released);
         let is_replaced = |other: &&Volume| {
             other.lifecycle == Lifecycle::Active
                 && other.history() == reverts.history
                 && other.last_revert() < reverts.last.number
         };
-        if let Some(outgoing) = self.volumes.values().find(is_replaced).filter(|_| returns).cloned() {
-            let epoch = self.issue_epoch();
-            self.disown(context, outgoing.id);
-            self.touch_volume(context, id, |volume| {
+        if let Some(outgoing) = self.state.volumes().values().find(is_replaced).filter(|_| returns).cloned() {
+            let epoch = self.state.issue_epoch();
+            self.disown(outgoing.id);
+            self.touch_volume(id, |volume| {
                 (volume.lifecycle, volume.epoch) = (Lifecycle::Active, epoch);
                 volume.replication.iter_mut().for_each(|replication| replication.retarget(None));
                 grow_to(volume, outgoing.size);
             });
-            let size = self.volumes[&id].spec.size;
-            self.exchange(context, outgoing, id, &reverts.last);
-            self.touch_volume(context, id, |volume| volume.spec.size = volume.spec.size.max(size));
+            let size = self.state.volumes()[&id].spec.size;
+            self.exchange(outgoing, id, &reverts.last);
+            self.touch_volume(id, |volume| volume.spec.size = volume.spec.size.max(size));
         }
         // The kept content may be unknown here. Its id stays, for a recovery from the disks to find it.
-        self.touch_volume(context, id, |volume| volume.reverts = Some(reverts));
+        self.touch_volume(id, |volume| volume.reverts = Some(reverts));
     }
 }
 

@@ -1,20 +1,15 @@
 //! Pools of a node: rules for changing their disks, pools that accept no new data, and abandoned pools.
 
-use super::Context;
+use super::Applier;
 use crate::command::{FeatureLevel, Receipt};
-use crate::ids::{DiskPath, NodeName, PoolId, PoolName, VolumeId};
-use crate::index::edit;
-use crate::node::{DiskObserved, Node, NodeObserved, NodeSpec, PoolObserved, PoolSpec};
+use crate::ids::{DiskPath, NodeName, PoolName, VolumeId};
+use crate::nodes::node::{DiskObserved, Node, NodeSpec, PoolSpec, Tombstone};
 use crate::old_levels::OldRule;
-use crate::placement::Placement;
 use crate::refusal::Refusal;
-use crate::state::State;
 use crate::trash::Trashed;
-use crate::volume::Tombstone;
-use basalt_clock::planted;
 use basalt_desired::{DiskHealth, PoolHealth};
 
-impl State {
+impl Applier<'_> {
     /// Refuses a specification that removes a non-empty pool, or a disk that such a pool needs.
     pub(super) fn check_pools(&self, node: &Node, spec: &NodeSpec) -> Result<(), Refusal> {
         for (pool, present) in &node.spec.pools {
@@ -26,37 +21,15 @@ impl State {
                 let (node, pool) = (node.name.clone(), pool.clone());
                 return Err(Refusal::PoolHoldsVolumes { node, pool, volumes });
             };
-            if !OldRule::UncheckedDisks.holds_at(self.level) && !node.is_lost(pool) {
-                check_disks(self.level, node, pool, present, asked, volumes)?;
+            if !OldRule::UncheckedDisks.holds_at(self.state.level) && !node.is_lost(pool) {
+                check_disks(self.state.level, node, pool, present, asked, volumes)?;
             }
         }
         Ok(())
     }
 
-    /// Returns the UUIDs of pools that are reported for the first time. After a recovery these include an
-    /// open pool with another UUID than the known one: a node opens that only if it has replaced that one.
-    pub(super) fn new_pool_ids(&self, node: &Node, observed: &NodeObserved) -> Vec<(PoolName, PoolId)> {
-        let adopts = !OldRule::NoNewerDisks.holds_at(self.level)
-            && self.incarnation.0 > 1
-            && !planted!("mixed-newer-pool-refused");
-        let new_id = |(pool, seen): (&PoolName, &PoolObserved)| {
-            let is_open = matches!(seen.health, PoolHealth::Online | PoolHealth::ReadOnly);
-            let is_unknown =
-                |id: &PoolId| node.pool_ids.get(pool).is_none_or(|known| adopts && is_open && known != id);
-            // A daemon reports a pool that is replaced until it has closed it.
-            let is_new = |id: &PoolId| node.replacements.get(pool).is_none_or(|old| old.former_pool != *id);
-            Some((pool.clone(), seen.id.filter(is_unknown).filter(is_new)?))
-        };
-        observed.pools.iter().filter_map(new_id).collect()
-    }
-
     /// Forgets the data on a pool whose disks are lost. Its tombstones are kept, as the disks may come back.
-    pub(super) fn abandon_pool(
-        &mut self,
-        context: &mut Context<'_>,
-        name: &NodeName,
-        pool: &PoolName,
-    ) -> Result<Receipt, Refusal> {
+    pub(super) fn abandon_pool(&mut self, name: &NodeName, pool: &PoolName) -> Result<Receipt, Refusal> {
         let node = self.node(name)?;
         if !node.spec.pools.contains_key(pool) {
             return Err(Refusal::NoSuchPool { node: name.clone(), pool: pool.clone() });
@@ -66,75 +39,66 @@ impl State {
         }
         if !node.abandoned_pools.contains(pool) {
             let may_replace =
-                !OldRule::NoReplacements.holds_at(self.level) && !node.replacements.contains_key(pool);
-            self.touch_node(context, name, |node| {
+                !OldRule::NoReplacements.holds_at(self.state.level) && !node.replacements.contains_key(pool);
+            self.touch_node(name, |node| {
                 node.abandoned_pools.insert(pool.clone());
                 if may_replace {
                     node.propose_replacement(pool);
                 }
             });
             if may_replace {
-                context.desired(name);
+                self.changes.desired(name);
             }
         }
-        self.detach_from_lost(context, name);
-        self.refresh_copies(context, name);
-        self.abandon_trashed_replicas(context, name);
+        self.detach_from_lost(name);
+        self.refresh_copies(name);
+        self.abandon_trashed_replicas(name);
         // Trash entries are abandoned with their disks.
-        let kept = self.trash.on(name).filter(|entry| entry.placement_on(name).pool == *pool);
+        let kept = self.state.trash.on(name).filter(|entry| entry.placement_on(name).pool == *pool);
         let kept: Vec<_> = kept.map(Trashed::id).collect();
-        kept.into_iter().for_each(|id| self.purge(context, id));
+        kept.into_iter().for_each(|id| self.purge(id));
         // A replica's tombstone stays unchanged, because its volume may still exist.
         let single =
-            |tombstone: &&Tombstone| tombstone.pool == *pool && !self.has_copy(name, tombstone.volume);
-        let orders: Vec<_> = self.tombstones_on(name).filter(single).cloned().collect();
-        orders.into_iter().for_each(|tombstone| self.forget(context, tombstone));
+            |tombstone: &&Tombstone| tombstone.pool == *pool && !self.state.has_copy(name, tombstone.volume);
+        let orders: Vec<_> = self.state.tombstones_on(name).filter(single).cloned().collect();
+        orders.into_iter().for_each(|tombstone| self.forget(tombstone));
         Ok(Receipt::Done)
     }
 
     /// Forgets a volume or snapshot on an abandoned pool or node.
-    pub(super) fn forget(&mut self, context: &mut Context<'_>, tombstone: Tombstone) {
+    pub(super) fn forget(&mut self, tombstone: Tombstone) {
         let id = tombstone.volume;
         if !self.is_taken(id) {
             return;
         }
         // An abandoned node is not bound to a daemon that could receive a tombstone.
-        if self.nodes.get(&tombstone.node).is_some_and(|node| !node.abandoned) {
+        if self.state.nodes.get(&tombstone.node).is_some_and(|node| !node.abandoned) {
             let node = tombstone.node.clone();
-            self.touch_node(context, &node, |node| node.forgotten.push(tombstone));
+            self.touch_node(&node, |node| node.forgotten.push(tombstone));
         }
-        self.remove(context, id);
-        self.remove_trash(context, id);
+        self.remove(id);
+        self.remove_trash(id);
     }
 
     /// Confirms that a node has carried out the tombstone of a replica or of forgotten data.
     pub(super) fn confirm_forgotten(
         &mut self,
-        context: &mut Context<'_>,
         name: &NodeName,
         id: VolumeId,
         generation: u64,
     ) -> Result<Receipt, Refusal> {
         let ordered = |tombstone: &Tombstone| tombstone.volume == id && tombstone.generation == generation;
-        if self
-            .dropped
-            .get(name)
-            .and_then(|dropped| dropped.get(&id))
-            .is_some_and(|copy| ordered(&copy.tombstone))
-        {
-            let mut saved = None;
-            edit(&mut self.dropped, name, |dropped| {
-                saved = dropped.remove(&id).and_then(|copy| copy.saved_as)
-            });
-            saved.into_iter().for_each(|snapshot| self.discard_saved(context, *snapshot));
-            context.desired(name);
+        if self.state.dropped.get(name, id).is_some_and(|copy| ordered(&copy.tombstone)) {
+            let saved = self.state.dropped.remove(name, id).and_then(|copy| copy.saved_as);
+            saved.into_iter().for_each(|snapshot| self.discard_saved(*snapshot));
+            self.changes.desired(name);
             return Ok(Receipt::Done);
         }
-        if !self.nodes.get(name).is_some_and(|node| node.forgotten.iter().any(ordered)) {
+        if !self.state.nodes.get(name).is_some_and(|node| node.forgotten.iter().any(ordered)) {
             return Err(Refusal::NoSuchTombstone { volume: id });
         }
-        self.touch_node(context, name, |node| node.forgotten.retain(|tombstone| !ordered(tombstone)));
-        context.desired(name);
+        self.touch_node(name, |node| node.forgotten.retain(|tombstone| !ordered(tombstone)));
+        self.changes.desired(name);
         Ok(Receipt::Done)
     }
 
@@ -143,23 +107,16 @@ impl State {
     /// deletion. No deletion waits for disks that were declared lost.
     pub(super) fn occupants<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = &'a PoolName> {
         let name = &node.name;
-        let in_use = self.datasets_on(name).flat_map(|dataset| dataset.replicas.placements());
-        let trash = self.trash.on(name).filter(|entry| entry.reclaimable_on(name).is_none());
+        let in_use = self.state.data.datasets_on(name).flat_map(|dataset| dataset.replicas.placements());
+        let trash = self.state.trash.on(name).filter(|entry| entry.reclaimable_on(name).is_none());
         let all = in_use.chain(trash.flat_map(Trashed::placements));
-        let dropped =
-            self.dropped_on(name).map(|tombstone| &tombstone.pool).filter(|pool| !node.is_lost(pool));
+        let dropped = self
+            .state
+            .dropped
+            .tombstones_on(name)
+            .map(|tombstone| &tombstone.pool)
+            .filter(|pool| !node.is_lost(pool));
         all.filter(|placement| placement.node == *name).map(|placement| &placement.pool).chain(dropped)
-    }
-
-    /// Refuses new data on a pool whose disks differ from its specification.
-    pub(super) fn check_disks_match(&self, placement: &Placement) -> Result<(), Refusal> {
-        let observed = self.nodes.get(&placement.node).and_then(|node| node.pool(&placement.pool));
-        let problem = observed.and_then(PoolObserved::other_disks);
-        let Some(problem) = problem.filter(|_| !OldRule::UncheckedDisks.holds_at(self.level)) else {
-            return Ok(());
-        };
-        let (Placement { node, pool }, problem) = (placement.clone(), problem.message.clone());
-        Err(Refusal::PoolHasOtherDisks { node, pool, problem })
     }
 }
 

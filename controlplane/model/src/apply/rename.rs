@@ -6,18 +6,17 @@
 //!
 //! The former node stays without pool ids, so that a daemon which returns under its name closes the pools.
 
-use super::Context;
+use super::Applier;
 use super::nodes::check_immutable;
 use crate::command::Receipt;
-use crate::dataset::DatasetMut;
+use crate::data::dataset::DatasetMut;
+use crate::data::volume::{Lifecycle, VolumeObserved};
 use crate::ids::{NodeName, PoolName, VolumeId};
-use crate::node::Node;
+use crate::nodes::node::Node;
 use crate::refusal::Refusal;
-use crate::state::State;
+use crate::tables::rename_key;
 use crate::trash::Trashed;
-use crate::volume::{Lifecycle, VolumeObserved};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::mem::take;
 
 /// Reason why a node is not renamed.
@@ -60,42 +59,33 @@ struct Rename<'a> {
     to: &'a NodeName,
 }
 
-impl State {
-    pub(super) fn rename_node(
-        &mut self,
-        context: &mut Context<'_>,
-        from: &NodeName,
-        to: &NodeName,
-    ) -> Result<Receipt, Refusal> {
+impl Applier<'_> {
+    pub(super) fn rename_node(&mut self, from: &NodeName, to: &NodeName) -> Result<Receipt, Refusal> {
         self.check_rename(self.node(from)?, self.node(to)?)?;
         let rename = Rename { from, to };
-        self.hand_over_pools(context, rename);
-        let ids: Vec<VolumeId> = self.ids_on(from).collect();
+        self.hand_over_pools(rename);
+        let ids: Vec<VolumeId> = self.state.ids_on(from).collect();
         for &id in &ids {
-            self.touch(context, id, |dataset| rename.dataset(dataset).map_or((), forget_report));
+            self.touch(id, |dataset| rename.dataset(dataset).map_or((), forget_report));
         }
-        ids.into_iter().for_each(|id| self.mark_desired_changed(context, id));
-        self.space.values_mut().for_each(|reports| rename.key(reports));
-        let trashed: Vec<VolumeId> = self.trash.on(from).map(Trashed::id).collect();
+        ids.into_iter().for_each(|id| self.mark_desired_changed(id));
+        self.state.data.rename_in_space(from, to);
+        let trashed: Vec<VolumeId> = self.state.trash.on(from).map(Trashed::id).collect();
         for id in trashed {
-            self.trash.edit(id, |entry| rename.trashed(entry));
+            self.state.trash.edit(id, |entry| rename.trashed(entry));
         }
-        rename.key(&mut self.dropped);
-        for copy in self.dropped.get_mut(to).into_iter().flat_map(BTreeMap::values_mut) {
-            rename.name(&mut copy.tombstone.node);
-            copy.saved_as.iter_mut().for_each(|saved| rename.name(&mut saved.placement.node));
-        }
-        context.desired(from);
-        context.desired(to);
-        self.mark_owners_changed(context);
+        self.state.dropped.rename_node(from, to);
+        self.changes.desired(from);
+        self.changes.desired(to);
+        self.mark_owners_changed();
         Ok(Receipt::Done)
     }
 
     fn check_rename(&self, old: &Node, new: &Node) -> Result<(), Refusal> {
         let (from, to) = (old.name.clone(), new.name.clone());
-        let holds_data = self.ids_on(&to).next().is_some()
-            || self.trash.on(&to).next().is_some()
-            || self.tombstones_on(&to).next().is_some();
+        let holds_data = self.state.ids_on(&to).next().is_some()
+            || self.state.trash.on(&to).next().is_some()
+            || self.state.tombstones_on(&to).next().is_some();
         let missing = old.spec.pools.keys().find(|pool| !has_found(new, old, pool)).cloned();
         let refusal = match missing {
             _ if old.liveness.is_live() => RenameRefusal::Connected(from),
@@ -106,21 +96,21 @@ impl State {
             // The pools get the new node's specification, as if by an edit.
             None => {
                 check_immutable(old, &new.spec)?;
-                return self.check_write_back(old, &new.spec).map_err(Into::into);
+                return self.state.check_write_back(old, &new.spec).map_err(Into::into);
             }
         };
         Err(refusal.into())
     }
 
     /// Moves the node's own records of its pools.
-    fn hand_over_pools(&mut self, context: &mut Context<'_>, rename: Rename<'_>) {
-        let Some(old) = self.nodes.get_mut(rename.from) else { return };
+    fn hand_over_pools(&mut self, rename: Rename<'_>) {
+        let Some(old) = self.state.nodes.get_mut(rename.from) else { return };
         let (ids, drains) = (take(&mut old.pool_ids), take(&mut old.drains));
         let (evacuations, replacements) = (take(&mut old.evacuations), take(&mut old.replacements));
         let mut forgotten = take(&mut old.forgotten);
         forgotten.iter_mut().for_each(|tombstone| rename.name(&mut tombstone.node));
-        self.touch_node(context, rename.from, |old| old.observed.pools.clear());
-        self.touch_node(context, rename.to, |new| {
+        self.touch_node(rename.from, |old| old.observed.pools.clear());
+        self.touch_node(rename.to, |new| {
             new.abandoned_pools.retain(|pool| !ids.contains_key(pool));
             new.pool_ids.extend(ids);
             new.drains.extend(drains);
@@ -148,15 +138,9 @@ impl Rename<'_> {
         }
     }
 
-    fn key<T>(self, by_node: &mut BTreeMap<NodeName, T>) {
-        if let Some(value) = by_node.remove(self.from) {
-            by_node.insert(self.to.clone(), value);
-        }
-    }
-
     fn trashed(self, entry: &mut Trashed) {
         self.dataset(entry.data.get_mut());
-        self.key(&mut entry.reported);
+        rename_key(&mut entry.reported, self.from, self.to);
         entry.purge.iter_mut().for_each(|tombstone| self.name(&mut tombstone.node));
     }
 

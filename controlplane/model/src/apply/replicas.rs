@@ -1,24 +1,24 @@
 //! Commands about replicas: their reports, their tombstones, and administrators' requests.
 
-use super::Context;
-use super::expendable::Displaced;
+use super::Applier;
+use crate::admission::Displaced;
 use crate::command::{CreateMirror, CreateVolume, Receipt};
-use crate::dataset::DatasetRef;
+use crate::data::dataset::DatasetRef;
+use crate::data::replication::{RepairPolicy, Replica, ReplicaRefusal, Replication, Stage};
+use crate::data::volume::{Volume, VolumeHealth, VolumeObserved};
 use crate::ids::{NodeName, VolumeId, VolumeName};
-use crate::node::Problem;
+use crate::nodes::node::{Drain, Problem, Tombstone};
+use crate::nodes::pools::{Demand, Placement};
+use crate::nodes::space::CommittedSpace;
 use crate::old_levels;
-use crate::placement::{Demand, Placement};
 use crate::refusal::{Field, Refusal, Rule};
-use crate::replication::{Drain, RepairPolicy, Replica, ReplicaRefusal, Replication, Stage};
-use crate::space::CommittedSpace;
-use crate::state::{Change, Dropped, State};
-use crate::volume::{Tombstone, Volume, VolumeHealth, VolumeObserved};
+use crate::state::Change;
 use basalt_clock::{mark, planted};
 use basalt_desired::{MirrorPhase, MirrorReport, ReplicaRole};
 use basalt_ids::ReplicaId;
 use std::collections::BTreeSet;
 
-impl State {
+impl Applier<'_> {
     /// First replicas of a new volume, if its standbys have room.
     pub(super) fn first_replicas(
         &self,
@@ -26,16 +26,16 @@ impl State {
         mirror: &CreateMirror,
         displaced: &mut Displaced,
     ) -> Result<Replication, Refusal> {
-        let source = create.restored_from.and_then(|id| self.replication(id));
+        let source = create.restored_from.and_then(|id| self.state.data.replication(id));
         let block_size = source.and_then(|source| source.block_size).or(mirror.block_size);
-        let links = old_levels::links(self.level, mirror.key);
+        let links = old_levels::links(self.state.level, mirror.key);
         let mut replication = Replication::new(links, Stage::Forming, create.size, block_size);
         replication.add(create.placement.clone(), ReplicaRole::InSync);
         for placement in &mirror.standbys {
             if replication.on(&placement.node).is_some() {
                 return Err(Refusal::OutOfRange { field: Field::Replicas, rule: Rule::Distinct });
             }
-            self.make_room(
+            self.state.make_room(
                 placement,
                 Demand::of(&create.spec, create.size),
                 CommittedSpace::default(),
@@ -48,14 +48,8 @@ impl State {
 
     /// Records a changed report of a node about its replica of a volume, and answers the requests of its
     /// mirror.
-    pub(super) fn report_replica(
-        &mut self,
-        context: &mut Context<'_>,
-        node: &NodeName,
-        id: VolumeId,
-        observed: VolumeObserved,
-    ) {
-        let Some(volume) = self.volumes.get(&id) else { return };
+    pub(super) fn report_replica(&mut self, node: &NodeName, id: VolumeId, observed: VolumeObserved) {
+        let Some(volume) = self.state.volumes().get(&id) else { return };
         let Some(replication) = &volume.replication else { return };
         let Some(replica) = replication.on(node) else { return };
         let exists = observed.health.is_sound() || observed.health.is_locked();
@@ -66,7 +60,7 @@ impl State {
         });
         let serves = mirror.as_ref().is_some_and(|mirror| mirror.phase == MirrorPhase::Serving);
         let mut desired_changed = first || (serves && !volume.provisioned);
-        self.touch_volume(context, id, |volume| {
+        self.touch_volume(id, |volume| {
             if serves {
                 // All earlier targets are fenced, and later ones get this list or a newer one.
                 volume.attachments.confirm(&observed);
@@ -81,28 +75,23 @@ impl State {
             desired_changed |= settle_geometry(volume);
         });
         if desired_changed {
-            self.mark_desired_changed(context, id);
+            self.mark_desired_changed(id);
         }
         for (snapshot, holders) in mirror.iter().flat_map(|mirror| &mirror.snapshots) {
-            self.commit_snapshot(context, id, *snapshot, holders);
+            self.commit_snapshot(id, *snapshot, holders);
         }
     }
 
     /// Commits a snapshot that the members of its volume have taken. Its other replicas may come from an
     /// aborted attempt, and are deleted.
-    fn commit_snapshot(
-        &mut self,
-        context: &mut Context<'_>,
-        volume: VolumeId,
-        id: VolumeId,
-        takers: &BTreeSet<ReplicaId>,
-    ) {
+    fn commit_snapshot(&mut self, volume: VolumeId, id: VolumeId, takers: &BTreeSet<ReplicaId>) {
         let snapshot = self
-            .snapshots
+            .state
+            .snapshots()
             .get(&id)
             .filter(|snapshot| snapshot.source == volume && snapshot.taken_at.is_none());
         let (Some(_), Some(copies), Some(source)) =
-            (snapshot, self.replication(id), self.replication(volume))
+            (snapshot, self.state.data.replication(id), self.state.data.replication(volume))
         else {
             return;
         };
@@ -111,43 +100,32 @@ impl State {
         if holders.is_empty() {
             return;
         }
-        let (now, block_size) = (context.command.issued_at, source.block_size);
-        self.touch_replicas(context, id, |copies| {
+        let (now, block_size) = (self.command.issued_at, source.block_size);
+        self.touch_replicas(id, |copies| {
             copies.commit(&holders);
             copies.block_size = block_size;
         });
-        self.touch_snapshot(context, id, |snapshot| snapshot.taken_at = Some(now));
-        self.remove_replicas(context, id, |copy| !copy.role.is_member());
+        self.touch_snapshot(id, |snapshot| snapshot.taken_at = Some(now));
+        self.remove_replicas(id, |copy| !copy.role.is_member());
     }
 
     /// Records a changed report of a node about its replica of a snapshot. A complete replica of a committed
     /// snapshot becomes a holder.
-    pub(super) fn report_copy(
-        &mut self,
-        context: &mut Context<'_>,
-        node: &NodeName,
-        id: VolumeId,
-        observed: VolumeObserved,
-    ) {
-        let Some(copies) = self.replication(id) else { return };
+    pub(super) fn report_copy(&mut self, node: &NodeName, id: VolumeId, observed: VolumeObserved) {
+        let Some(copies) = self.state.data.replication(id) else { return };
         let Some(copy) = copies.on(node).map(|copy| copy.id) else { return };
         let mut holders: BTreeSet<_> = copies.members().map(|holder| holder.id).collect();
         if observed.health == VolumeHealth::Online && !holders.is_empty() && holders.insert(copy) {
-            self.touch_replicas(context, id, |copies| copies.commit(&holders));
+            self.touch_replicas(id, |copies| copies.commit(&holders));
         }
-        self.annotate(context, id, |copies| {
+        self.annotate(id, |copies| {
             if let Some(copy) = copies.get_mut(copy) {
                 copy.internal.observed = Some(observed);
             }
         });
     }
 
-    pub(super) fn move_target(
-        &mut self,
-        context: &mut Context<'_>,
-        name: &VolumeName,
-        to: &NodeName,
-    ) -> Result<Receipt, Refusal> {
+    pub(super) fn move_target(&mut self, name: &VolumeName, to: &NodeName) -> Result<Receipt, Refusal> {
         let (volume, replication, replica) = self.replica_named(name, to)?;
         let (id, successor) = (volume.id, replica.id);
         let why = match () {
@@ -160,15 +138,15 @@ impl State {
                     "the replica on node {to} is not in sync and in service; wait for it, or name another node"
                 )
             }
-            () if self.cordons.contains_key(to) => {
+            () if self.state.cordons().contains_key(to) => {
                 format!("node {to} is cordoned, or has not caught up since; name another node")
             }
-            () if self.sheds_targets(&replica.placement) => {
+            () if self.state.nodes.sheds_targets(&replica.placement) => {
                 format!("node {to} is drained; end the drain first")
             }
             () => {
                 let cause = Problem::new("Requested", format!("a move to node {to} was asked for"));
-                self.name_target(context, id, successor, Some(cause));
+                self.name_target(id, successor, Some(cause));
                 return Ok(Receipt::Volume { id });
             }
         };
@@ -177,7 +155,6 @@ impl State {
 
     pub(super) fn set_drain(
         &mut self,
-        context: &mut Context<'_>,
         name: &NodeName,
         drain: &Drain,
         active: bool,
@@ -189,43 +166,33 @@ impl State {
             return Err(Refusal::NoSuchPool { node: name.clone(), pool: pool.clone() });
         }
         if node.drains.contains(drain) != active {
-            self.touch_node(context, name, |node| {
+            self.touch_node(name, |node| {
                 node.drains.remove(drain);
                 node.drains.extend(active.then(|| drain.clone()));
             });
         }
         if let (Drain::Pool(pool), false) = (drain, active) {
-            self.dismiss_evacuation(context, name, pool);
+            self.dismiss_evacuation(name, pool);
         }
         Ok(Receipt::Done)
     }
 
-    pub(super) fn set_repair_policy(
-        &mut self,
-        context: &mut Context<'_>,
-        policy: RepairPolicy,
-    ) -> Result<Receipt, Refusal> {
+    pub(super) fn set_repair_policy(&mut self, policy: RepairPolicy) -> Result<Receipt, Refusal> {
         policy.check()?;
-        if policy.rebuild_bandwidth != self.repair.rebuild_bandwidth {
-            self.nodes.keys().for_each(|node| context.desired(node));
+        if policy.rebuild_bandwidth != self.state.repair_policy().rebuild_bandwidth {
+            self.state.nodes().keys().for_each(|node| self.changes.desired(node));
         }
-        if policy != self.repair {
-            self.repair = policy;
-            context.changed(Change::Cluster);
+        if policy != self.state.repair_policy() {
+            self.state.policies.set_repair(policy);
+            self.changes.push(Change::Cluster);
         }
         Ok(Receipt::Done)
     }
 
     /// Issues a new epoch with this target. The set stays as it is.
-    pub(super) fn name_target(
-        &mut self,
-        context: &mut Context<'_>,
-        id: VolumeId,
-        target: ReplicaId,
-        cause: Option<Problem>,
-    ) {
-        let epoch = self.issue_epoch();
-        self.touch_volume(context, id, |volume| {
+    pub(super) fn name_target(&mut self, id: VolumeId, target: ReplicaId, cause: Option<Problem>) {
+        let epoch = self.state.issue_epoch();
+        self.touch_volume(id, |volume| {
             let Some(replication) = &mut volume.replication else { return };
             if !planted!("failover-keeps-epoch") {
                 volume.epoch = epoch;
@@ -238,103 +205,68 @@ impl State {
             replication.internal.unread = None;
             replication.last_move = cause;
         });
-        self.mark_desired_changed(context, id);
+        self.mark_desired_changed(id);
     }
 
     /// Removes the chosen replicas, each with its own tombstone. A later replica on the same node has a
     /// higher generation, so it refuses that tombstone.
-    pub(super) fn remove_replicas(
-        &mut self,
-        context: &mut Context<'_>,
-        id: VolumeId,
-        goes: impl Fn(&Replica) -> bool,
-    ) {
-        if !self.replication(id).is_some_and(|replication| replication.replicas.iter().any(&goes)) {
+    pub(super) fn remove_replicas(&mut self, id: VolumeId, goes: impl Fn(&Replica) -> bool) {
+        if !self.state.data.replication(id).is_some_and(|replication| replication.replicas.iter().any(&goes))
+        {
             return;
         }
         let mut gone = Vec::new();
-        self.touch_replicas(context, id, |replication| gone = replication.remove(goes));
-        let generation = self.raise_generation(context, id, 1);
+        self.touch_replicas(id, |replication| gone = replication.remove(goes));
+        let generation = self.raise_generation(id, 1);
         for replica in gone {
-            self.drop_copy(context, id, generation, &replica.placement, Some(replica.id));
+            self.drop_copy(id, generation, &replica.placement, Some(replica.id));
         }
     }
 
     /// Deletes a replicated volume or snapshot permanently. Its tombstones outlive it, so that an absent node
     /// does not block the deletion.
-    pub(super) fn delete_copies(&mut self, context: &mut Context<'_>, id: VolumeId) {
-        let Some(removed) = self.remove(context, id) else { return };
+    pub(super) fn delete_copies(&mut self, id: VolumeId) {
+        let Some(removed) = self.remove(id) else { return };
         let DatasetRef { generation, replicas, .. } = removed.get();
         for replica in replicas.mirror().iter().flat_map(|set| &set.replicas) {
-            self.drop_copy(context, id, generation + 1, &replica.placement, None);
+            self.drop_copy(id, generation + 1, &replica.placement, None);
         }
     }
 
     /// Adds a tombstone for a node's replica. `replica` is given if the volume itself is not deleted.
     pub(super) fn drop_copy(
         &mut self,
-        context: &mut Context<'_>,
         volume: VolumeId,
         generation: u64,
         placement: &Placement,
         replica: Option<ReplicaId>,
     ) {
-        let Some(cluster) = self.cluster else { return };
+        let Some(cluster) = self.state.cluster else { return };
         let Placement { node, pool } = placement.clone();
-        context.desired(&node);
-        self.forget_space(volume, &node);
-        let tombstone = Tombstone { cluster, volume, generation, node: node.clone(), pool };
-        self.dropped.entry(node).or_default().insert(volume, Dropped { tombstone, replica, saved_as: None });
+        self.changes.desired(&node);
+        self.state.data.forget_space(volume, &node);
+        self.state.dropped.insert(Tombstone { cluster, volume, generation, node, pool }, replica);
     }
 
     /// Changes the replicas of a volume or snapshot, and the desired state of their nodes.
-    pub(super) fn touch_replicas(
-        &mut self,
-        context: &mut Context<'_>,
-        id: VolumeId,
-        change: impl FnOnce(&mut Replication),
-    ) {
+    pub(super) fn touch_replicas(&mut self, id: VolumeId, change: impl FnOnce(&mut Replication)) {
         let change = |replication: &mut Option<Replication>| replication.as_mut().map_or((), change);
-        if self.volumes.contains_key(&id) {
-            self.touch_volume(context, id, |volume| {
+        if self.state.volumes().contains_key(&id) {
+            self.touch_volume(id, |volume| {
                 change(&mut volume.replication);
                 settle_geometry(volume);
             });
         } else {
-            self.touch_snapshot(context, id, |snapshot| change(&mut snapshot.replication));
+            self.touch_snapshot(id, |snapshot| change(&mut snapshot.replication));
         }
-        self.mark_desired_changed(context, id);
-    }
-
-    /// Marks the desired state as changed on every node that holds a volume or snapshot. The desired state of
-    /// a replicated volume lists its snapshots, so a change of a snapshot affects the volume too.
-    pub(super) fn mark_desired_changed(&self, context: &mut Context<'_>, id: VolumeId) {
-        if let Some(volume) = self.volumes.get(&id) {
-            volume.placements().for_each(|placement| context.desired(&placement.node));
-            volume.sockets.keys().for_each(|node| context.desired(node));
-        } else if let Some(snapshot) = self.snapshots.get(&id) {
-            snapshot.placements().for_each(|placement| context.desired(&placement.node));
-            // A snapshot without a volume may be its own source.
-            if self.volumes.get(&snapshot.source).is_some_and(|volume| volume.replication.is_some()) {
-                self.mark_desired_changed(context, snapshot.source);
-            }
-            let replicated = self.clones_of(id).filter(|clone| clone.replication.is_some());
-            replicated.for_each(|clone| self.mark_desired_changed(context, clone.id));
-        }
+        self.mark_desired_changed(id);
     }
 
     /// Raises the generation of a volume or snapshot, and returns the former one.
-    pub(super) fn raise_generation(&mut self, context: &mut Context<'_>, id: VolumeId, by: u64) -> u64 {
-        let former = self.dataset(id).map_or(0, |dataset| dataset.generation);
-        self.touch(context, id, |dataset| *dataset.generation += by);
+    pub(super) fn raise_generation(&mut self, id: VolumeId, by: u64) -> u64 {
+        let former = self.state.data.dataset(id).map_or(0, |dataset| dataset.generation);
+        self.touch(id, |dataset| *dataset.generation += by);
         former
-    }
-
-    /// The replicated volume of this name.
-    pub(crate) fn replicated(&self, name: &VolumeName) -> Result<(&Volume, &Replication), Refusal> {
-        let volume = self.volume_named(name).ok_or_else(|| Refusal::NoSuchVolume { volume: name.clone() })?;
-        let single = || ReplicaRefusal::NotReplicated { volume: name.clone() };
-        Ok((volume, volume.replication.as_ref().ok_or_else(single)?))
     }
 
     pub(super) fn replica_named(
@@ -342,9 +274,15 @@ impl State {
         name: &VolumeName,
         node: &NodeName,
     ) -> Result<(&Volume, &Replication, &Replica), Refusal> {
-        let (volume, replication) = self.replicated(name)?;
+        let (volume, replication) = self.state.replicated(name)?;
         let missing = || ReplicaRefusal::NoReplica { volume: name.clone(), node: node.clone() };
         Ok((volume, replication, replication.on(node).ok_or_else(missing)?))
+    }
+
+    /// Marks the desired state as changed on every node that holds a volume or snapshot. The desired state of
+    /// a replicated volume lists its snapshots, so a change of a snapshot affects the volume too.
+    pub(super) fn mark_desired_changed(&mut self, id: VolumeId) {
+        self.changes.desired_for(self.state, id);
     }
 }
 

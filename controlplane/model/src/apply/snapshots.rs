@@ -1,37 +1,32 @@
 //! Commands about snapshots.
 
-use super::Context;
-use super::expendable::Displaced;
+use super::Applier;
+use crate::admission::Displaced;
 use crate::command::{CreateSnapshot, Receipt};
-use crate::dataset::Dataset;
-use crate::ids::{NodeName, ObjectUid, SnapshotName, VolumeId};
+use crate::data::dataset::Dataset;
+use crate::data::replication::{Replication, Stage};
+use crate::data::snapshot::Snapshot;
+use crate::data::volume::{Lifecycle, Volume};
+use crate::ids::{ObjectUid, SnapshotName, VolumeId};
+use crate::nodes::pools::{Demand, Placement};
+use crate::nodes::space::{CommittedSpace, Room};
 use crate::old_levels::OldRule;
-use crate::placement::{Demand, Placement};
-use crate::refusal::{Limited, Refusal};
-use crate::replication::{Replication, Stage};
-use crate::snapshot::Snapshot;
-use crate::space::{CommittedSpace, Room};
-use crate::state::State;
-use crate::volume::{Lifecycle, Volume};
+use crate::refusal::Refusal;
 use basalt_desired::ReplicaRole;
 
-impl State {
-    pub(super) fn create_snapshot(
-        &mut self,
-        context: &mut Context<'_>,
-        create: &CreateSnapshot,
-    ) -> Result<Receipt, Refusal> {
-        if let Some(present) = self.snapshot_named(&create.name) {
+impl Applier<'_> {
+    pub(super) fn create_snapshot(&mut self, create: &CreateSnapshot) -> Result<Receipt, Refusal> {
+        if let Some(present) = self.state.snapshot_named(&create.name) {
             return same_snapshot(present, create).map(|()| Receipt::Snapshot { id: present.id });
         }
         if create.adopt {
-            return self.adopt_snapshot(context, create);
+            return self.adopt_snapshot(create);
         }
         if self.is_taken(create.id) {
             return Err(Refusal::VolumeIdTaken { id: create.id });
         }
-        self.check_snapshot_limit()?;
-        let volume = self.volume_named(&create.volume);
+        self.state.check_snapshot_limit()?;
+        let volume = self.state.volume_named(&create.volume);
         let volume = volume.ok_or_else(|| Refusal::NoSuchVolume { volume: create.volume.clone() })?;
         if volume.lifecycle != Lifecycle::Active {
             return Err(Refusal::BeingDeleted { volume: create.volume.clone() });
@@ -40,7 +35,7 @@ impl State {
             return Err(Refusal::VolumeNotReady { volume: create.volume.clone() });
         }
         let mut displaced = Displaced::default();
-        let claim = self.room_in_members(volume.replicas(), |pool| {
+        let claim = self.state.room_in_members(volume.replicas(), |pool| {
             self.room_for_snapshot(pool, volume.demand(), &mut displaced)
         })?;
         let (source, size, placement) = (volume.id, volume.size, volume.placement.clone());
@@ -54,17 +49,12 @@ impl State {
             replication: first_copies(volume),
             key: volume.key,
             policy: volume.snapshot_policy(),
-            epoch: self.issue_epoch(),
-            ..Snapshot::new(create.id, name, of, placement, context.command.issued_at, context.revision)
+            epoch: self.state.issue_epoch(),
+            ..Snapshot::new(create.id, name, of, placement, self.command.issued_at, self.revision)
         };
-        self.displace(context, displaced);
-        self.insert(context, Dataset::Snapshot(Box::new(snapshot)));
+        self.displace(displaced);
+        self.insert(Dataset::Snapshot(Box::new(snapshot)));
         Ok(Receipt::Snapshot { id: create.id })
-    }
-
-    pub(super) fn check_snapshot_limit(&self) -> Result<(), Refusal> {
-        let full = Refusal::LimitReached { what: Limited::Snapshots, limit: Self::MAX_SNAPSHOTS as u64 };
-        if self.snapshots.len() < Self::MAX_SNAPSHOTS { Ok(()) } else { Err(full) }
     }
 
     /// Space that a snapshot takes from its pool. All of a thick volume may be overwritten after it, and
@@ -75,9 +65,9 @@ impl State {
         demand: Demand,
         displaced: &mut Displaced,
     ) -> Result<CommittedSpace, Refusal> {
-        self.check_disks_match(placement)?;
+        self.state.check_disks_match(placement)?;
         if !demand.thin {
-            return self.make_room(placement, demand, CommittedSpace::default(), displaced);
+            return self.state.make_room(placement, demand, CommittedSpace::default(), displaced);
         }
         let check = |room: &Room| {
             let Placement { node, pool } = placement.clone();
@@ -87,44 +77,39 @@ impl State {
                 Ok(CommittedSpace::default())
             }
         };
-        match self.usable(placement) {
-            Ok(_) => self.admit(placement, displaced, |_, room| check(room)),
-            Err(_) => self.room(placement).as_ref().map_or(Ok(CommittedSpace::default()), check),
+        match self.state.usable(placement) {
+            Ok(_) => self.state.admit(placement, displaced, |_, room| check(room)),
+            Err(_) => self.state.room(placement).as_ref().map_or(Ok(CommittedSpace::default()), check),
         }
     }
 
-    fn adopt_snapshot(
-        &mut self,
-        context: &mut Context<'_>,
-        create: &CreateSnapshot,
-    ) -> Result<Receipt, Refusal> {
-        if self.trash.entries().contains_key(&create.id) {
-            return self.bring_back_snapshot(context, create);
+    fn adopt_snapshot(&mut self, create: &CreateSnapshot) -> Result<Receipt, Refusal> {
+        if self.state.trash.entries().contains_key(&create.id) {
+            return self.bring_back_snapshot(create);
         }
-        let released = self.snapshots.get(&create.id);
+        let released = self.state.snapshots().get(&create.id);
         let Some(snapshot) = released.filter(|snapshot| snapshot.lifecycle == Lifecycle::Released) else {
             return Err(self.nothing_to_adopt(create.id));
         };
         if snapshot.volume != create.volume {
             return Err(Refusal::OfAnotherVolume { id: create.id, volume: snapshot.volume.clone() });
         }
-        self.clear_expendable(context, create.id);
-        let told = !OldRule::SilentSnapshotAdoptions.holds_at(self.level);
-        self.touch_snapshot(context, create.id, |snapshot| {
+        self.clear_expendable(create.id);
+        let told = !OldRule::SilentSnapshotAdoptions.holds_at(self.state.level);
+        self.touch_snapshot(create.id, |snapshot| {
             snapshot.name = create.name.clone();
             snapshot.uid = create.uid.clone();
             snapshot.lifecycle = Lifecycle::Active;
             snapshot.generation += u64::from(told);
         });
         if told {
-            self.mark_desired_changed(context, create.id);
+            self.mark_desired_changed(create.id);
         }
         Ok(Receipt::Snapshot { id: create.id })
     }
 
     pub(super) fn delete_snapshot(
         &mut self,
-        context: &mut Context<'_>,
         name: &SnapshotName,
         uid: Option<&ObjectUid>,
     ) -> Result<Receipt, Refusal> {
@@ -133,23 +118,24 @@ impl State {
         if matches!(snapshot.lifecycle, Lifecycle::Deleting(_)) {
             return Ok(Receipt::Snapshot { id });
         }
-        self.check_not_a_base(snapshot)?;
+        self.state.data.check_not_a_base(snapshot)?;
         // Imports and the snapshots of backups would fill the trash with data that a store has.
-        let is_internal = !OldRule::BackupSnapshotsInTrash.holds_at(self.level) && snapshot.is_internal();
+        let is_internal =
+            !OldRule::BackupSnapshotsInTrash.holds_at(self.state.level) && snapshot.is_internal();
         let retention = self.retention(Some(self.retention_of(&snapshot.volume, snapshot.source)))?;
         let retention = retention.filter(|_| snapshot.import.is_none() && !is_internal);
-        let restoring = snapshot.placements().find_map(|placement| self.restoring(id, &placement.node));
+        let restoring =
+            snapshot.placements().find_map(|placement| self.state.data.restoring(id, &placement.node));
         if let Some(volume) = restoring {
             let (snapshot, volume) = (name.clone(), volume.name.clone());
             return Err(Refusal::BeingRestored { snapshot, volume });
         }
-        self.discard(context, id, retention);
+        self.discard(id, retention);
         Ok(Receipt::Snapshot { id })
     }
 
     pub(super) fn release_snapshot(
         &mut self,
-        context: &mut Context<'_>,
         name: &SnapshotName,
         uid: Option<&ObjectUid>,
     ) -> Result<Receipt, Refusal> {
@@ -158,40 +144,19 @@ impl State {
         if matches!(snapshot.lifecycle, Lifecycle::Deleting(_)) {
             return Err(Refusal::SnapshotBeingDeleted { snapshot: name.clone() });
         }
-        self.clear_expendable(context, id);
-        self.touch_snapshot(context, id, |snapshot| {
+        self.clear_expendable(id);
+        self.touch_snapshot(id, |snapshot| {
             snapshot.uid = None;
             snapshot.lifecycle = Lifecycle::Released;
         });
-        self.note_provenance(context, id);
+        self.note_provenance(id);
         Ok(Receipt::Snapshot { id })
-    }
-
-    /// Returns the volume's snapshots that are not taken yet. The volume must stay until they are.
-    pub(crate) fn snapshots_to_take(&self, volume: &Volume) -> impl Iterator<Item = &Snapshot> {
-        self.snapshots_of(volume.id).filter(|snapshot| snapshot.taken_at.is_none() && !snapshot.is_going())
-    }
-
-    /// A volume that is being restored from a snapshot on this node.
-    pub(super) fn restoring(&self, snapshot: VolumeId, node: &NodeName) -> Option<&Volume> {
-        self.volumes_on(node).find(|volume| {
-            let waits = volume.lifecycle == Lifecycle::Active && !volume.provisioned;
-            waits && volume.restored_from == Some(snapshot)
-        })
-    }
-
-    /// Returns the released snapshots of a volume that were never taken, with the generation of their
-    /// deletion. A user cannot delete them first, because they have no name.
-    pub(super) fn released_untaken(&self, volume: &Volume) -> Vec<(VolumeId, u64)> {
-        let released =
-            self.snapshots_to_take(volume).filter(|snapshot| snapshot.lifecycle == Lifecycle::Released);
-        released.map(|snapshot| (snapshot.id, snapshot.generation + 1)).collect()
     }
 
     /// The snapshot of this name and object.
     fn owned_snapshot(&self, name: &SnapshotName, uid: Option<&ObjectUid>) -> Result<&Snapshot, Refusal> {
         let missing = || Refusal::NoSuchSnapshot { snapshot: name.clone() };
-        let snapshot = self.snapshot_named(name).ok_or_else(missing)?;
+        let snapshot = self.state.snapshot_named(name).ok_or_else(missing)?;
         match snapshot.uid.as_ref() == uid {
             true => Ok(snapshot),
             false => Err(Refusal::NameTaken { name: name.to_string() }),
@@ -200,7 +165,7 @@ impl State {
 
     /// The snapshot that a volume is restored from.
     pub(super) fn snapshot_to_restore(&self, id: VolumeId, asked: Demand) -> Result<&Snapshot, Refusal> {
-        let snapshot = self.snapshots.get(&id).ok_or(Refusal::NothingToRestore { id })?;
+        let snapshot = self.state.snapshots().get(&id).ok_or(Refusal::NothingToRestore { id })?;
         if !snapshot.is_usable() {
             return Err(Refusal::SnapshotNotReady { snapshot: snapshot.name.clone() });
         }

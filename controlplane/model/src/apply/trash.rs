@@ -1,66 +1,70 @@
 //! Commands about the trash: deletion, expiry, purge and restore. docs/internals/trash.md has the states.
 
-use super::Context;
-use super::expendable::Displaced;
+use super::Applier;
+use crate::admission::Displaced;
 use crate::command::{CreateSnapshot, CreateVolume, Receipt};
-use crate::dataset::{Dataset, DatasetRef};
+use crate::data::dataset::{Dataset, DatasetRef};
+use crate::data::replication::{Replica, Stage};
+use crate::data::snapshot::Snapshot;
+use crate::data::spec::VolumeSpec;
+use crate::data::sufficiency::Need;
+use crate::data::volume::{Lifecycle, Volume, VolumeObserved};
 use crate::ids::{Bytes, NodeName, Revision, RunningTime, VolumeId};
-use crate::node::PoolObserved;
+use crate::nodes::node::{PoolObserved, Tombstone};
+use crate::nodes::pools::{Demand, Placement};
+use crate::nodes::space::{self, CommittedSpace, Room};
 use crate::old_levels::OldRule;
-use crate::placement::{Demand, Placement};
 use crate::refusal::Refusal;
-use crate::replication::{Replica, Stage};
-use crate::snapshot::Snapshot;
-use crate::space::{self, CommittedSpace, Room};
-use crate::state::{Change, State};
-use crate::sufficiency::Need;
+use crate::state::Change;
 use crate::trash::{Retention, TrashObserved, TrashRefusal, Trashed};
-use crate::volume::{Lifecycle, Tombstone, Volume, VolumeObserved, VolumeSpec};
-use std::collections::BTreeMap;
 
-impl State {
+impl Applier<'_> {
     /// Retention time of newly deleted data; `None` if it is deleted at once.
     pub(super) fn retention(&self, asked: Option<RunningTime>) -> Result<Option<RunningTime>, Refusal> {
-        if OldRule::NoTrash.holds_at(self.level) {
+        if OldRule::NoTrash.holds_at(self.state.level) {
             return Ok(None);
         }
-        let retention = asked.unwrap_or(self.trash.retention());
+        let retention = asked.unwrap_or(self.state.trash.retention());
         check_retention(retention)?;
         Ok(Some(retention).filter(|retention| retention.0 > 0))
     }
 
     /// Deletes a volume or snapshot. With a retention time, its replicas that exist go to the trash, provided
     /// that they hold its data.
-    pub(super) fn discard(&mut self, context: &mut Context<'_>, id: VolumeId, kept_for: Option<RunningTime>) {
-        let (Some(cluster), Some(dataset)) = (self.cluster, self.dataset(id)) else { return };
+    pub(super) fn discard(&mut self, id: VolumeId, kept_for: Option<RunningTime>) {
+        let (Some(cluster), Some(dataset)) = (self.state.cluster, self.state.data.dataset(id)) else {
+            return;
+        };
         let replicas = dataset.replicas;
         let exists = |replica: &Replica| replica.internal.provisioned && !replica.is_lost();
         let has_data = match replicas.mirror() {
             Some(set) => replicas.stage() != Stage::Forming && set.suffices(Need::Keep, exists),
-            None if replicas.is_lost(self.nodes.get(&replicas.main().placement.node)) => {
-                return self.forget(context, dataset.tombstone(cluster));
+            None if replicas.is_lost(self.state.nodes.get(&replicas.main().placement.node)) => {
+                return self.forget(dataset.tombstone(cluster));
             }
             None => dataset.has_data(),
         };
-        let Some(kept_for) = kept_for.filter(|_| has_data) else { return self.destroy(context, id) };
+        let Some(kept_for) = kept_for.filter(|_| has_data) else { return self.destroy(id) };
         if replicas.mirror().is_some() {
-            self.touch_replicas(context, id, |replication| replication.retarget(None));
-            self.remove_replicas(context, id, |replica| !exists(replica));
+            self.touch_replicas(id, |replication| replication.retarget(None));
+            self.remove_replicas(id, |replica| !exists(replica));
         }
-        if let Some(data) = self.remove(context, id) {
-            self.put_in_trash(context, data, kept_for);
+        if let Some(data) = self.remove(id) {
+            self.put_in_trash(data, kept_for);
         }
     }
 
     /// Deletes a volume or snapshot permanently. Without a mirror, its record stays until its node confirms.
-    pub(super) fn destroy(&mut self, context: &mut Context<'_>, id: VolumeId) {
-        let (Some(cluster), Some(dataset)) = (self.cluster, self.dataset(id)) else { return };
+    pub(super) fn destroy(&mut self, id: VolumeId) {
+        let (Some(cluster), Some(dataset)) = (self.state.cluster, self.state.data.dataset(id)) else {
+            return;
+        };
         if dataset.replicas.mirror().is_some() {
-            return self.delete_copies(context, id);
+            return self.delete_copies(id);
         }
         let tombstone = dataset.tombstone(cluster);
-        context.desired(&tombstone.node);
-        self.touch(context, id, |dataset| {
+        self.changes.desired(&tombstone.node);
+        self.touch(id, |dataset| {
             *dataset.generation = tombstone.generation;
             *dataset.lifecycle = Lifecycle::Deleting(tombstone);
         });
@@ -68,117 +72,103 @@ impl State {
 
     /// Moves the snapshot of a deleted replica to the trash. The snapshot is its own source, so that it does
     /// not follow the volume's replicas when it is restored.
-    pub(super) fn discard_saved(&mut self, context: &mut Context<'_>, saved: Snapshot) {
+    pub(super) fn discard_saved(&mut self, saved: Snapshot) {
         let kept_for = self.retention_of(&saved.volume, saved.source);
         let snapshot = Snapshot { source: saved.id, taken_at: Some(saved.created_at), ..saved };
-        self.put_in_trash(context, Dataset::Snapshot(Box::new(snapshot)), kept_for);
+        self.put_in_trash(Dataset::Snapshot(Box::new(snapshot)), kept_for);
     }
 
-    fn put_in_trash(&mut self, context: &mut Context<'_>, mut data: Dataset, kept_for: RunningTime) {
+    fn put_in_trash(&mut self, mut data: Dataset, kept_for: RunningTime) {
         *data.get_mut().generation += 1;
-        self.trash.put(data, context.revision, context.command.issued_at, kept_for);
-        if let Some(oldest) = self.trash.surplus(self.level) {
-            self.purge(context, oldest);
+        self.state.trash.put(data, self.revision, self.command.issued_at, kept_for);
+        if let Some(oldest) = self.state.trash.surplus(OldRule::OldestTrashGoes.holds_at(self.state.level)) {
+            self.purge(oldest);
         }
     }
 
     /// Advances the trash's clock, and purges expired entries.
-    pub(super) fn count_time(
-        &mut self,
-        context: &mut Context<'_>,
-        elapsed: RunningTime,
-        since: Revision,
-    ) -> Result<Receipt, Refusal> {
-        for id in self.trash.pass(elapsed, since) {
+    pub(super) fn count_time(&mut self, elapsed: RunningTime, since: Revision) -> Result<Receipt, Refusal> {
+        for id in self.state.trash.pass(elapsed, since) {
             basalt_clock::mark!("trash-expired");
-            self.purge(context, id);
+            self.purge(id);
         }
         Ok(Receipt::Done)
     }
 
-    pub(super) fn purge_trash(
-        &mut self,
-        context: &mut Context<'_>,
-        id: Option<VolumeId>,
-    ) -> Result<Receipt, Refusal> {
-        if let Some(id) = id.filter(|id| !self.trash.entries().contains_key(id)) {
+    pub(super) fn purge_trash(&mut self, id: Option<VolumeId>) -> Result<Receipt, Refusal> {
+        if let Some(id) = id.filter(|id| !self.state.trash.entries().contains_key(id)) {
             return Err(Refusal::Trash(TrashRefusal::Missing { id }));
         }
         let asked = |entry: &&Trashed| entry.purge.is_none() && id.is_none_or(|id| id == entry.id());
-        let ids: Vec<_> = self.trash.entries().values().filter(asked).map(Trashed::id).collect();
-        ids.into_iter().for_each(|id| self.purge(context, id));
+        let ids: Vec<_> = self.state.trash.entries().values().filter(asked).map(Trashed::id).collect();
+        ids.into_iter().for_each(|id| self.purge(id));
         Ok(Receipt::Done)
     }
 
-    pub(super) fn set_retention(
-        &mut self,
-        context: &mut Context<'_>,
-        retention: RunningTime,
-    ) -> Result<Receipt, Refusal> {
+    pub(super) fn set_retention(&mut self, retention: RunningTime) -> Result<Receipt, Refusal> {
         check_retention(retention)?;
-        if self.trash.retention() != retention {
-            self.trash.retention = Retention(retention);
-            context.changed(Change::Cluster);
+        if self.state.trash.retention() != retention {
+            self.state.trash.set_retention(retention);
+            self.changes.push(Change::Cluster);
         }
         Ok(Receipt::Done)
     }
 
     /// Adds the tombstone that purges an entry. The entry cannot be restored afterwards.
-    pub(super) fn purge(&mut self, context: &mut Context<'_>, id: VolumeId) {
-        let entry = self.trash.entries().get(&id).filter(|entry| entry.purge.is_none());
-        let (Some(cluster), Some(entry)) = (self.cluster, entry) else { return };
+    pub(super) fn purge(&mut self, id: VolumeId) {
+        let entry = self.state.trash.entries().get(&id).filter(|entry| entry.purge.is_none());
+        let (Some(cluster), Some(entry)) = (self.state.cluster, entry) else { return };
         // The tombstone has the generation of the deletion. Data that was restored since has a higher one,
         // even if a recovered cluster does not remember that.
         let (Placement { node, pool }, generation) = (entry.placement().clone(), entry.generation());
         if entry.replicas().mirror().is_some() {
-            let entry = self.trash.take(id);
+            let entry = self.state.trash.take(id);
             for placement in entry.iter().flat_map(Trashed::placements) {
-                self.drop_copy(context, id, generation, placement, None);
+                self.drop_copy(id, generation, placement, None);
             }
             return;
         }
-        context.desired(&node);
-        self.trash.order(id, Tombstone { cluster, volume: id, generation, node, pool });
+        self.changes.desired(&node);
+        self.state.trash.order(id, Tombstone { cluster, volume: id, generation, node, pool });
     }
 
     /// Confirms that a node has purged an entry; `None` if there is none of this id and generation.
     pub(super) fn confirm_purged(
         &mut self,
-        context: &mut Context<'_>,
         node: &NodeName,
         id: VolumeId,
         generation: u64,
     ) -> Option<Receipt> {
-        let order = self.trash.entries().get(&id)?.purge.as_ref()?;
+        let order = self.state.trash.entries().get(&id)?.purge.as_ref()?;
         if order.node != *node || order.generation != generation {
             return None;
         }
-        self.remove_trash(context, id);
+        self.remove_trash(id);
         Some(Receipt::Done)
     }
 
     /// Forgets an entry whose data is gone.
-    pub(super) fn remove_trash(&mut self, context: &mut Context<'_>, id: VolumeId) {
-        if let Some(entry) = self.trash.take(id) {
-            context.desired(&entry.placement().node);
+    pub(super) fn remove_trash(&mut self, id: VolumeId) {
+        if let Some(entry) = self.state.trash.take(id) {
+            self.changes.desired(&entry.placement().node);
         }
     }
 
     /// Forgets the replica of an entry on one node. Stale replicas go with the last member.
-    fn lose_trash(&mut self, context: &mut Context<'_>, id: VolumeId, node: &NodeName) {
-        if self.trash.entries().get(&id).and_then(|entry| entry.replicas().mirror()).is_none() {
-            return self.remove_trash(context, id);
+    fn lose_trash(&mut self, id: VolumeId, node: &NodeName) {
+        if self.state.trash.entries().get(&id).and_then(|entry| entry.replicas().mirror()).is_none() {
+            return self.remove_trash(id);
         }
-        context.desired(node);
-        if !self.trash.forget_replica(id, node) {
-            self.purge(context, id);
+        self.changes.desired(node);
+        if !self.state.trash.forget_replica(id, node) {
+            self.purge(id);
         }
     }
 
     /// Abandons the replicas in the trash whose disks were declared lost. Their tombstones stay in case the
     /// disks come back.
-    pub(super) fn abandon_trashed_replicas(&mut self, context: &mut Context<'_>, name: &NodeName) {
-        let Some(node) = self.nodes.get(name) else { return };
+    pub(super) fn abandon_trashed_replicas(&mut self, name: &NodeName) {
+        let Some(node) = self.state.nodes.get(name) else { return };
         let lost = |entry: &Trashed| {
             let replica = entry
                 .replicas()
@@ -187,94 +177,61 @@ impl State {
                 .filter(|replica| node.is_lost(&replica.placement.pool))?;
             Some((entry.id(), entry.generation(), replica.placement.clone(), replica.id))
         };
-        for (id, generation, placement, replica) in self.trash.on(name).filter_map(lost).collect::<Vec<_>>() {
-            self.drop_copy(context, id, generation, &placement, Some(replica));
-            self.lose_trash(context, id, name);
+        for (id, generation, placement, replica) in
+            self.state.trash.on(name).filter_map(lost).collect::<Vec<_>>()
+        {
+            self.drop_copy(id, generation, &placement, Some(replica));
+            self.lose_trash(id, name);
         }
     }
 
     /// Forgets the trash entries of a node, or of its chosen pools.
-    pub(super) fn drop_trash(
-        &mut self,
-        context: &mut Context<'_>,
-        node: &NodeName,
-        gone: impl Fn(&Placement) -> bool,
-    ) {
-        let entries = self.trash.on(node).filter(|entry| gone(entry.placement_on(node)));
+    pub(super) fn drop_trash(&mut self, node: &NodeName, gone: impl Fn(&Placement) -> bool) {
+        let entries = self.state.trash.on(node).filter(|entry| gone(entry.placement_on(node)));
         let ids: Vec<_> = entries.map(Trashed::id).collect();
-        ids.into_iter().for_each(|id| self.lose_trash(context, id, node));
-    }
-
-    /// Changes in the report of a node about its trash.
-    pub(super) fn trash_changes(
-        &self,
-        node: &NodeName,
-        seen: &BTreeMap<VolumeId, TrashObserved>,
-    ) -> BTreeMap<VolumeId, TrashObserved> {
-        let has_changed = |(id, seen): &(&VolumeId, &TrashObserved)| {
-            let entry = self.trash.entries().get(id).filter(|entry| entry.placement_on(node).node == *node);
-            entry.is_some_and(|entry| {
-                let known = !seen.purged && entry.reclaimable_on(node) == Some(seen.reclaimable);
-                entry.generation() == seen.generation && !known
-            })
-        };
-        seen.iter().filter(has_changed).map(|(id, seen)| (*id, *seen)).collect()
+        ids.into_iter().for_each(|id| self.lose_trash(id, node));
     }
 
     /// Records a changed report of a node about its trash.
-    pub(super) fn report_trash(
-        &mut self,
-        context: &mut Context<'_>,
-        node: &NodeName,
-        id: VolumeId,
-        seen: TrashObserved,
-    ) {
+    pub(super) fn report_trash(&mut self, node: &NodeName, id: VolumeId, seen: TrashObserved) {
         match seen.purged {
             true => {
                 basalt_clock::mark!("trash-purged-for-space");
-                self.lose_trash(context, id, node);
+                self.lose_trash(id, node);
             }
-            false => self.trash.observe(id, node, seen.reclaimable),
+            false => self.state.trash.observe(id, node, seen.reclaimable),
         }
     }
 
     /// Restores a volume from the trash. The existing data passes admission again.
-    pub(super) fn bring_back_volume(
-        &mut self,
-        context: &mut Context<'_>,
-        create: &CreateVolume,
-    ) -> Result<Receipt, Refusal> {
+    pub(super) fn bring_back_volume(&mut self, create: &CreateVolume) -> Result<Receipt, Refusal> {
         let entry = self.recoverable(create.id)?;
         let Dataset::Volume(volume) = &entry.data else {
             return Err(Refusal::Trash(TrashRefusal::IsSnapshot { id: create.id }));
         };
         self.check_volume_limit()?;
-        self.check_adoption(volume, &create.spec)?;
+        self.state.check_adoption(volume, &create.spec)?;
         let size = size_to_return(&create.spec, volume);
         let spec =
             VolumeSpec { thin: volume.spec.thin, ..create.spec.clone().stored(volume.spec.has_checksums()) };
         let (footprint, displaced) = self.room_to_return(entry, Demand::of(&spec, size))?;
         let (volume, deleted) = (Volume::clone(volume), entry.deleted);
-        self.displace(context, displaced);
-        self.trash.take(create.id);
+        self.displace(displaced);
+        self.state.trash.take(create.id);
         self.reset_reservation(create.id, volume.generation + 1);
         let (name, uid, lifecycle) = (create.name.clone(), create.uid.clone(), Lifecycle::Active);
         let volume = Volume { name, uid, lifecycle, spec, footprint, ..volume };
-        self.put_back(context, Dataset::Volume(Box::new(volume)), deleted);
+        self.put_back(Dataset::Volume(Box::new(volume)), deleted);
         Ok(Receipt::Volume { id: create.id })
     }
 
     /// Restores a snapshot from the trash.
-    pub(super) fn bring_back_snapshot(
-        &mut self,
-        context: &mut Context<'_>,
-        create: &CreateSnapshot,
-    ) -> Result<Receipt, Refusal> {
+    pub(super) fn bring_back_snapshot(&mut self, create: &CreateSnapshot) -> Result<Receipt, Refusal> {
         let entry = self.recoverable(create.id)?;
         let Dataset::Snapshot(snapshot) = &entry.data else {
             return Err(Refusal::Trash(TrashRefusal::IsVolume { id: create.id }));
         };
-        self.check_snapshot_limit()?;
+        self.state.check_snapshot_limit()?;
         if snapshot.volume != create.volume {
             return Err(Refusal::OfAnotherVolume { id: create.id, volume: snapshot.volume.clone() });
         }
@@ -283,20 +240,20 @@ impl State {
         let size = if thin { Bytes(0) } else { snapshot.size };
         let (_, displaced) = self.room_to_return(entry, Demand { size, ..snapshot.demand() })?;
         let (snapshot, deleted) = (Snapshot::clone(snapshot), entry.deleted);
-        self.displace(context, displaced);
-        self.trash.take(create.id);
+        self.displace(displaced);
+        self.state.trash.take(create.id);
         let (name, uid, lifecycle) = (create.name.clone(), create.uid.clone(), Lifecycle::Active);
         let snapshot = Snapshot { name, uid, lifecycle, ..snapshot };
-        self.put_back(context, Dataset::Snapshot(Box::new(snapshot)), deleted);
+        self.put_back(Dataset::Snapshot(Box::new(snapshot)), deleted);
         Ok(Receipt::Snapshot { id: create.id })
     }
 
     /// Puts a volume or snapshot into service that was deleted at this revision, and has left the trash. A
     /// volume gets at least the size of its specification.
-    pub(super) fn put_back(&mut self, context: &mut Context<'_>, mut data: Dataset, deleted: Revision) {
+    pub(super) fn put_back(&mut self, mut data: Dataset, deleted: Revision) {
         let DatasetRef { id, size, generation, .. } = data.get();
         let common = data.get_mut();
-        (*common.epoch, *common.generation) = (self.issue_epoch(), generation + 1);
+        (*common.epoch, *common.generation) = (self.state.issue_epoch(), generation + 1);
         common.replicas.replace_reports(size, |last, size| returning(last, generation, size));
         let volume = match &mut data {
             Dataset::Volume(volume) => {
@@ -313,17 +270,18 @@ impl State {
                 snapshot.source
             }
         };
-        self.insert(context, data);
-        self.share_policy(context, volume, None);
+        self.insert(data);
+        self.share_policy(volume, None);
         // A control plane that was lost since the deletion may have restored the data before.
-        if context.is_recovered_since(deleted) {
-            self.mark_unverified(context, id);
+        if self.is_recovered_since(deleted) {
+            self.mark_unverified(id);
         }
     }
 
     /// Returns the entry of this id, unless its data is known to be gone.
     fn recoverable(&self, id: VolumeId) -> Result<&Trashed, Refusal> {
-        let entry = self.trash.entries().get(&id).ok_or(Refusal::Trash(TrashRefusal::Missing { id }))?;
+        let entry =
+            self.state.trash.entries().get(&id).ok_or(Refusal::Trash(TrashRefusal::Missing { id }))?;
         match entry.purge {
             Some(_) => Err(Refusal::Trash(TrashRefusal::BeingPurged { id })),
             None => Ok(entry),
@@ -333,8 +291,8 @@ impl State {
     /// Footprint of each replica of an entry that is being restored.
     fn room_to_return(&self, entry: &Trashed, demand: Demand) -> Result<(Bytes, Displaced), Refusal> {
         let mut displaced = Displaced::default();
-        let claim = self.room_in_members(entry.replicas(), |placement| {
-            self.admit(placement, &mut displaced, |observed, room| {
+        let claim = self.state.room_in_members(entry.replicas(), |placement| {
+            self.state.admit(placement, &mut displaced, |observed, room| {
                 self.room_to_return_to(placement, (observed, room), entry, demand)
             })
         })?;
@@ -359,7 +317,7 @@ impl State {
         let after = PoolObserved { used: Bytes(observed.used.0.saturating_add(back.0)), ..observed.clone() };
         // The data that a snapshot shares with its volume is held by that volume already.
         let is_snapshot =
-            !OldRule::RoughRoom.holds_at(self.level) && matches!(entry.data, Dataset::Snapshot(_));
+            !OldRule::RoughRoom.holds_at(self.state.level) && matches!(entry.data, Dataset::Snapshot(_));
         let (mut claims, held) = (room.claim, if is_snapshot { back } else { entry.allocated() });
         claims.add(CommittedSpace { held: claim.guaranteed.min(held), ..claim });
         let missing = Room::new(&after, room.over(), claims).missing();

@@ -1,38 +1,29 @@
 //! Commands about volumes.
 
-use super::Context;
+use super::Applier;
 use super::attachments::{check_detached, check_not_allowed};
-use super::expendable::Displaced;
-use crate::attachment::Attachments;
-use crate::command::{CreateVolume, FeatureLevel, Receipt, VolumeChange};
-use crate::dataset::{Dataset, DatasetRef};
+use crate::admission::Displaced;
+use crate::checks::SIZE_MAX;
+use crate::command::{CreateVolume, Receipt};
+use crate::data::attachment::Attachments;
+use crate::data::dataset::{Dataset, DatasetRef};
+use crate::data::spec::{VolumeChange, VolumeSpec};
+use crate::data::volume::{AllowedHosts, Lifecycle, Volume, VolumeState};
 use crate::ids::{Bytes, NodeName, ObjectUid, RunningTime, VolumeId, VolumeName};
+use crate::nodes::node::Tombstone;
+use crate::nodes::pools::{Demand, Placement};
 use crate::old_levels::{self, OldRule};
-use crate::placement::{Demand, Placement, Selector};
 use crate::refusal::{Field, Limited, Refusal, Rule};
-use crate::replication::{ReplicaRefusal, Replication};
 use crate::state::State;
-use crate::volume::{AllowedHosts, Lifecycle, Tombstone, Volume, VolumeSpec, VolumeState};
-use basalt_desired::LimitsError;
-use std::ops::RangeInclusive;
 
-/// Maximum size of a volume.
-pub(super) const SIZE_MAX: Bytes = Bytes(1 << 60);
-/// Range of the time between scrubs.
-const SCRUB_SECONDS: RangeInclusive<u64> = 60..=3_650 * 24 * 3_600;
-
-impl State {
-    pub(super) fn create_volume(
-        &mut self,
-        context: &mut Context<'_>,
-        create: &CreateVolume,
-    ) -> Result<Receipt, Refusal> {
-        self.check_volume(&create.spec)?;
-        if let Some(present) = self.volume_named(&create.name) {
+impl Applier<'_> {
+    pub(super) fn create_volume(&mut self, create: &CreateVolume) -> Result<Receipt, Refusal> {
+        self.state.check_volume(&create.spec)?;
+        if let Some(present) = self.state.volume_named(&create.name) {
             return same_volume(present, create).map(|()| Receipt::of(present));
         }
         if create.adopt {
-            return self.adopt_volume(context, create);
+            return self.adopt_volume(create);
         }
         if self.is_taken(create.id) {
             return Err(Refusal::VolumeIdTaken { id: create.id });
@@ -50,15 +41,15 @@ impl State {
                 return Err(Refusal::PoolNotUsable { node, pool });
             }
         }
-        self.check_consent(&create.spec, &create.placement)?;
+        self.state.check_consent(&create.spec, &create.placement)?;
         let key = self.key_for(create)?;
         let mut displaced = Displaced::sparing(create.restored_from);
         let footprint =
             self.room_beside(create.restored_from, &create.placement, demand, &mut displaced)?.guaranteed;
         let replicas = |mirror| self.first_replicas(create, mirror, &mut displaced);
         let replication = create.mirror.as_ref().map(replicas).transpose()?;
-        self.displace(context, displaced);
-        let epoch = self.issue_epoch();
+        self.displace(displaced);
+        let epoch = self.state.issue_epoch();
         let volume = Volume {
             id: create.id,
             name: create.name.clone(),
@@ -78,28 +69,28 @@ impl State {
             observed: None,
             provisioned: false,
             attachments: Attachments::default(),
-            blank: !OldRule::NoBlankVolumes.holds_at(self.level)
+            blank: !OldRule::NoBlankVolumes.holds_at(self.state.level)
                 && create.restored_from.is_none()
                 && create.spec.allowed_hosts.0.is_empty(),
             claim_record: None,
             reverts: None,
             scrub_request: None,
             integrity: None,
-            created_at: context.command.issued_at,
-            created: context.revision,
-            modified: context.revision,
+            created_at: self.command.issued_at,
+            created: self.revision,
+            modified: self.revision,
             sockets: Default::default(),
         };
-        self.insert(context, Dataset::Volume(Box::new(volume)));
-        key.into_iter().for_each(|key| self.add_key(context, key, None));
-        self.end_import_reservation(context, create.restored_from);
+        self.insert(Dataset::Volume(Box::new(volume)));
+        key.into_iter().for_each(|key| self.add_key(key, None));
+        self.end_import_reservation(create.restored_from);
         Ok(Receipt::Volume { id: create.id })
     }
 
     pub(super) fn check_volume_limit(&self) -> Result<(), Refusal> {
-        let is_halved = OldRule::HalfTheVolumes.holds_at(self.level);
-        let limit = if is_halved { Self::MAX_VOLUMES / 2 } else { Self::MAX_VOLUMES };
-        match self.volumes.len() < limit {
+        let is_halved = OldRule::HalfTheVolumes.holds_at(self.state.level);
+        let limit = if is_halved { State::MAX_VOLUMES / 2 } else { State::MAX_VOLUMES };
+        match self.state.volumes().len() < limit {
             true => Ok(()),
             false => Err(Refusal::LimitReached { what: Limited::Volumes, limit: limit as u64 }),
         }
@@ -107,7 +98,7 @@ impl State {
 
     /// Returns true if an id is in use; each is used once.
     pub(super) fn is_taken(&self, id: VolumeId) -> bool {
-        self.dataset(id).is_some() || self.trash.entries().contains_key(&id)
+        self.state.data.dataset(id).is_some() || self.state.trash.entries().contains_key(&id)
     }
 
     /// Size and footprint of a volume under a new specification, if there is room. A volume never shrinks.
@@ -117,38 +108,39 @@ impl State {
         if size <= volume.size {
             return Ok((volume.size, volume.footprint, Displaced::default()));
         }
-        old_levels::check_growth(self.level)?;
-        if let Some(snapshot) = self.snapshots_to_take(volume).next() {
+        old_levels::check_growth(self.state.level)?;
+        if let Some(snapshot) = self.state.data.snapshots_to_take(volume).next() {
             let (volume, snapshot) = (volume.name.clone(), snapshot.name.clone());
             return Err(Refusal::BeingSnapshotted { volume, snapshot });
         }
         let (demand, mut displaced) = (Demand::of(spec, size), Displaced::default());
-        let claim = self.room_in_members(volume.replicas(), |pool| {
-            self.make_room(pool, demand, volume.claim(), &mut displaced)
+        let claim = self.state.room_in_members(volume.replicas(), |pool| {
+            self.state.make_room(pool, demand, volume.claim(), &mut displaced)
         })?;
         Ok((size, claim.guaranteed, displaced))
     }
 
-    fn adopt_volume(&mut self, context: &mut Context<'_>, create: &CreateVolume) -> Result<Receipt, Refusal> {
-        if self.trash.entries().contains_key(&create.id) {
-            return self.bring_back_volume(context, create);
+    fn adopt_volume(&mut self, create: &CreateVolume) -> Result<Receipt, Refusal> {
+        if self.state.trash.entries().contains_key(&create.id) {
+            return self.bring_back_volume(create);
         }
-        let released = self.volumes.get(&create.id).filter(|volume| volume.lifecycle == Lifecycle::Released);
+        let released =
+            self.state.volumes().get(&create.id).filter(|volume| volume.lifecycle == Lifecycle::Released);
         let Some(volume) = released else {
             return Err(self.nothing_to_adopt(create.id));
         };
-        if !OldRule::UncheckedAdoptions.holds_at(self.level) {
-            self.check_adoption(volume, &create.spec)?;
+        if !OldRule::UncheckedAdoptions.holds_at(self.state.level) {
+            self.state.check_adoption(volume, &create.spec)?;
         }
         // The volume keeps its provisioning. Members of older releases ignored that field of the new object.
         let spec =
             VolumeSpec { thin: volume.spec.thin, ..create.spec.clone().stored(volume.spec.has_checksums()) };
         let (size, footprint, displaced) = self.grown(volume, &spec)?;
         let generation = volume.generation + 1;
-        self.displace(context, displaced);
-        let epoch = self.issue_epoch();
+        self.displace(displaced);
+        let epoch = self.state.issue_epoch();
         self.reset_reservation(create.id, generation);
-        self.touch_volume(context, create.id, |volume| {
+        self.touch_volume(create.id, |volume| {
             volume.name = create.name.clone();
             volume.uid = create.uid.clone();
             volume.spec = spec;
@@ -161,63 +153,15 @@ impl State {
             volume.claim_record = None;
             volume.generation = generation;
         });
-        self.mark_desired_changed(context, create.id);
-        self.share_policy(context, create.id, None);
-        self.stop_keeping(context, create.id);
+        self.mark_desired_changed(create.id);
+        self.share_policy(create.id, None);
+        self.stop_keeping(create.id);
         Ok(Receipt::Volume { id: create.id })
-    }
-
-    /// Refuses a specification that the adopted volume does not match and cannot be changed to match.
-    pub(crate) fn check_adoption(&self, volume: &Volume, spec: &VolumeSpec) -> Result<(), Refusal> {
-        let Placement { node, pool } = &volume.placement;
-        let placed = self.nodes.get(node).and_then(|node| node.spec.pools.get(pool));
-        // Targets and replicas move between nodes. A volume may have moved before a revert left it without a
-        // mirror, so the node that it names itself need not hold it either.
-        let is_own =
-            !OldRule::NoNewerDisks.holds_at(self.level) && spec.selector.node == volume.spec.selector.node;
-        let pinned = spec.selector.node.clone().filter(|_| volume.replication.is_none() && !is_own);
-        let selector = Selector { node: pinned, ..spec.selector.clone() };
-        let differs = match () {
-            () if spec.size < volume.size => Some((
-                Field::Size,
-                format!("at least {}, because a volume never shrinks", volume.size.exactly()),
-            )),
-            () if spec.replicas < volume.spec.replicas => {
-                let count = volume.spec.replicas;
-                Some((
-                    Field::Replicas,
-                    format!("at least {count}, or replicas would be deleted; it can be lowered afterwards"),
-                ))
-            }
-            () if spec.thin != volume.spec.thin => Some((
-                Field::Thin,
-                format!("{}; delete this object and create it with that value", volume.spec.thin),
-            )),
-            () if spec.encrypted != volume.spec.encrypted => Some((
-                Field::Encrypted,
-                format!("{}; delete this object and create it with that value", volume.spec.encrypted),
-            )),
-            () if spec.settings.checksums == Some(false)
-                && volume.spec.has_checksums()
-                && !spec.is_clone() =>
-            {
-                Some((Field::Checksums, "true or absent, because checksums cannot be turned off".to_owned()))
-            }
-            () if placed.is_some_and(|placed| !selector.chooses(node, pool, placed)) => Some((
-                Field::Topology,
-                format!("satisfied by pool {pool} of node {node}, which holds the volume"),
-            )),
-            () => None,
-        };
-        match differs {
-            Some((field, is)) => Err(Refusal::AdoptedAsItIs { id: volume.id, field, is }),
-            None => Ok(self.check_consent_to_stay(volume, spec)?),
-        }
     }
 
     /// Refusal for an id that cannot be adopted.
     pub(super) fn nothing_to_adopt(&self, id: VolumeId) -> Refusal {
-        match self.dataset(id).filter(|dataset| *dataset.lifecycle == Lifecycle::Active) {
+        match self.state.data.dataset(id).filter(|dataset| *dataset.lifecycle == Lifecycle::Active) {
             Some(dataset) => Refusal::NotPutAside { id, present: dataset.title() },
             None => Refusal::NothingToAdopt { id },
         }
@@ -225,12 +169,11 @@ impl State {
 
     pub(super) fn update_volume(
         &mut self,
-        context: &mut Context<'_>,
         name: &VolumeName,
         uid: Option<&ObjectUid>,
         change: &VolumeChange,
     ) -> Result<Receipt, Refusal> {
-        let volume = self.active(name, uid)?;
+        let volume = self.state.active(name, uid)?;
         let id = volume.id;
         if change.settings.checksums == Some(false) && volume.spec.has_checksums() {
             return Err(Refusal::OutOfRange { field: Field::Checksums, rule: Rule::StayOn });
@@ -239,10 +182,10 @@ impl State {
         if spec.size < volume.spec.size {
             return Err(Refusal::OutOfRange { field: Field::Size, rule: Rule::NotShrink });
         }
-        self.check_volume(&spec)?;
+        self.state.check_volume(&spec)?;
         check_not_allowed(&volume.attachments, &spec.allowed_hosts)?;
         if spec.replicas < volume.spec.replicas {
-            self.check_consent_to_stay(volume, &spec)?;
+            self.state.check_consent_to_stay(volume, &spec)?;
         }
         if spec == volume.spec {
             return Ok(Receipt::Volume { id });
@@ -250,58 +193,62 @@ impl State {
         let (size, footprint, displaced) = self.grown(volume, &spec)?;
         let node_acts =
             size > volume.size || spec.differs_for_nodes(&volume.spec, volume.replication.is_some());
-        self.displace(context, displaced);
-        self.touch_volume(context, id, |volume| {
+        self.displace(displaced);
+        self.touch_volume(id, |volume| {
             volume.spec = spec;
             (volume.size, volume.footprint) = (size, footprint);
             volume.generation += u64::from(node_acts);
             volume.blank &= volume.spec.allowed_hosts.0.is_empty();
         });
         if node_acts {
-            self.share_policy(context, id, None);
-            self.mark_desired_changed(context, id);
-            self.snapshots_of(id).for_each(|snapshot| self.mark_desired_changed(context, snapshot.id));
+            self.share_policy(id, None);
+            self.mark_desired_changed(id);
+            self.state
+                .data
+                .snapshots_of(id)
+                .for_each(|snapshot| self.changes.desired_for(self.state, snapshot.id));
         }
         Ok(Receipt::Volume { id })
     }
 
     pub(super) fn delete_volume(
         &mut self,
-        context: &mut Context<'_>,
         name: &VolumeName,
         uid: Option<&ObjectUid>,
         retention: Option<RunningTime>,
     ) -> Result<Receipt, Refusal> {
         let retention = self.retention(retention)?;
-        let volume = self.owned(name, uid)?;
+        let volume = self.state.owned(name, uid)?;
         let (id, kept) = (volume.id, self.kept_to_delete(volume)?);
-        let receipt = self.delete_data(context, id, retention)?;
+        let receipt = self.delete_data(id, retention)?;
         // A kept volume has no attachment and no snapshot to take, so its deletion is never refused.
-        kept.map(|kept| self.delete_data(context, kept, retention)).transpose()?;
+        kept.map(|kept| self.delete_data(kept, retention)).transpose()?;
         Ok(receipt)
     }
 
     /// Deletes an existing volume; without a `retention`, at once.
     pub(super) fn delete_data(
         &mut self,
-        context: &mut Context<'_>,
         id: VolumeId,
         retention: Option<RunningTime>,
     ) -> Result<Receipt, Refusal> {
-        let cluster = self.cluster.ok_or(Refusal::NotBootstrapped)?;
-        let volume = &self.volumes[&id];
+        let cluster = self.state.cluster.ok_or(Refusal::NotBootstrapped)?;
+        let volume = &self.state.volumes()[&id];
         if matches!(volume.lifecycle, Lifecycle::Deleting(_)) {
             return Ok(Receipt::Volume { id });
         }
         check_detached(volume)?;
-        let lost = volume.replicas().is_lost(self.nodes.get(&volume.placement.node));
+        let lost = volume.replicas().is_lost(self.state.nodes.get(&volume.placement.node));
         // A released snapshot that was never taken cannot be taken once the volume's data is lost.
-        let never = match lost && !OldRule::UntakenSnapshotsBlock.holds_at(self.level) {
-            true => self.released_untaken(volume),
+        let never = match lost && !OldRule::UntakenSnapshotsBlock.holds_at(self.state.level) {
+            true => self.state.data.released_untaken(volume),
             false => Vec::new(),
         };
-        if let Some(snapshot) =
-            self.snapshots_to_take(volume).find(|snapshot| never.iter().all(|(id, _)| *id != snapshot.id))
+        if let Some(snapshot) = self
+            .state
+            .data
+            .snapshots_to_take(volume)
+            .find(|snapshot| never.iter().all(|(id, _)| *id != snapshot.id))
         {
             let (volume, snapshot) = (volume.name.clone(), snapshot.name.clone());
             return Err(Refusal::BeingSnapshotted { volume, snapshot });
@@ -309,37 +256,34 @@ impl State {
         let (is_mirrored, tombstone) = (volume.replication.is_some(), volume.dataset().tombstone(cluster));
         for (snapshot, generation) in never {
             match is_mirrored {
-                true => self.delete_copies(context, snapshot),
-                false => {
-                    self.forget(context, Tombstone { volume: snapshot, generation, ..tombstone.clone() })
-                }
+                true => self.delete_copies(snapshot),
+                false => self.forget(Tombstone { volume: snapshot, generation, ..tombstone.clone() }),
             }
         }
-        self.discard(context, id, retention);
+        self.discard(id, retention);
         Ok(Receipt::Volume { id })
     }
 
     pub(super) fn release_volume(
         &mut self,
-        context: &mut Context<'_>,
         name: &VolumeName,
         uid: Option<&ObjectUid>,
     ) -> Result<Receipt, Refusal> {
-        let volume = self.active(name, uid)?;
+        let volume = self.state.active(name, uid)?;
         check_detached(volume)?;
         // Only a mirror takes snapshots of replicas, and a released volume has none.
         let has_mirror = volume.replication.as_ref().is_some_and(|replication| !replication.is_lost());
-        if let Some(snapshot) = self.snapshots_to_take(volume).next().filter(|_| has_mirror) {
+        if let Some(snapshot) = self.state.data.snapshots_to_take(volume).next().filter(|_| has_mirror) {
             return Err(Refusal::BeingSnapshotted { volume: name.clone(), snapshot: snapshot.name.clone() });
         }
         let id = volume.id;
-        self.release_data(context, id);
+        self.release_data(id);
         Ok(Receipt::Volume { id })
     }
 
     /// Stops serving a detached volume, and frees its name.
-    pub(super) fn release_data(&mut self, context: &mut Context<'_>, id: VolumeId) {
-        self.touch_volume(context, id, |volume| {
+    pub(super) fn release_data(&mut self, id: VolumeId) {
+        self.touch_volume(id, |volume| {
             volume.uid = None;
             volume.spec.allowed_hosts = AllowedHosts::default();
             volume.attachments.secrets.clear();
@@ -347,12 +291,11 @@ impl State {
             volume.generation += 1;
             volume.replication.iter_mut().for_each(|replication| replication.retarget(None));
         });
-        self.mark_desired_changed(context, id);
+        self.mark_desired_changed(id);
     }
 
     pub(super) fn confirm_deleted(
         &mut self,
-        context: &mut Context<'_>,
         node: &NodeName,
         id: VolumeId,
         generation: u64,
@@ -361,74 +304,16 @@ impl State {
             Lifecycle::Deleting(tombstone) => tombstone.node == *node && tombstone.generation == generation,
             _ => false,
         };
-        if let Some(dataset) = self.dataset(id).filter(is_confirmed) {
+        if let Some(dataset) = self.state.data.dataset(id).filter(is_confirmed) {
             let receipt =
                 if dataset.is_snapshot() { Receipt::Snapshot { id } } else { Receipt::Volume { id } };
-            self.remove(context, id);
+            self.remove(id);
             return Ok(receipt);
         }
-        match self.confirm_purged(context, node, id, generation) {
+        match self.confirm_purged(node, id, generation) {
             Some(receipt) => Ok(receipt),
-            None => self.confirm_forgotten(context, node, id, generation),
+            None => self.confirm_forgotten(node, id, generation),
         }
-    }
-
-    /// The volume of this name and object.
-    fn owned(&self, name: &VolumeName, uid: Option<&ObjectUid>) -> Result<&Volume, Refusal> {
-        let volume = self.volume_named(name).ok_or_else(|| Refusal::NoSuchVolume { volume: name.clone() })?;
-        if volume.uid.as_ref() == uid {
-            Ok(volume)
-        } else {
-            Err(Refusal::NameTaken { name: name.to_string() })
-        }
-    }
-
-    /// The volume of this name and object, which must be in use.
-    pub(crate) fn active(&self, name: &VolumeName, uid: Option<&ObjectUid>) -> Result<&Volume, Refusal> {
-        let volume = self.owned(name, uid)?;
-        match volume.lifecycle {
-            Lifecycle::Active => Ok(volume),
-            Lifecycle::Released | Lifecycle::Deleting(_) => {
-                Err(Refusal::BeingDeleted { volume: name.clone() })
-            }
-        }
-    }
-
-    /// Refuses a count or a policy that is out of range, or that older members would not understand.
-    pub(crate) fn check_replicas(&self, spec: &VolumeSpec) -> Result<(), Refusal> {
-        if spec.replicas_rise {
-            self.level.allows(FeatureLevel::DEFAULT_REPLICAS)?;
-        }
-        match spec.replicas {
-            0 => Err(Refusal::OutOfRange { field: Field::Replicas, rule: Rule::AtLeastOne }),
-            1..=Replication::COUNT_MAX => Ok(spec.replica_policy.check()?),
-            _ => Err(ReplicaRefusal::Count.into()),
-        }
-    }
-
-    pub(super) fn check_volume(&self, spec: &VolumeSpec) -> Result<(), Refusal> {
-        if spec.size.0 == 0 || spec.size > SIZE_MAX {
-            return Err(Refusal::OutOfRange { field: Field::Size, rule: Rule::Positive });
-        }
-        self.check_replicas(spec)?;
-        self.level.allows(FeatureLevel(spec.settings.level()))?;
-        old_levels::check_volume(self.level, spec)?;
-        let policy = spec.policy();
-        if policy.scrub_seconds() != 0 && !SCRUB_SECONDS.contains(&policy.scrub_seconds()) {
-            return Err(Refusal::OutOfRange { field: Field::ScrubInterval, rule: Rule::Interval });
-        }
-        if let Err(error) = policy.limits.check() {
-            let rule = match error {
-                LimitsError::Iops(_) => Rule::Iops,
-                LimitsError::Bandwidth(_) => Rule::Bandwidth,
-                LimitsError::Burst => Rule::Burst,
-            };
-            return Err(Refusal::OutOfRange { field: Field::Limits, rule });
-        }
-        if spec.allowed_hosts.0.len() > AllowedHosts::MAX {
-            return Err(Refusal::OutOfRange { field: Field::AllowedHosts, rule: Rule::NotTooMany });
-        }
-        Ok(())
     }
 }
 

@@ -1,242 +1,242 @@
 //! Rebalancing: a plan of moves that a person has started, and its progress (docs/internals/balance.md).
 //!
 //! The plan is computed once (`plan.rs`) and stored. The scheduler carries out each move at most once, after
-//! checking it against the present state (`checks.rs`), so a rebalance always ends.
+//! checking it against the present state, so a rebalance always ends. The planner, the scheduler and the
+//! display of progress share the checks.
 
-mod checks;
 mod plan;
 
-pub(crate) use checks::{Arriving, MoveReadiness};
 pub use plan::{NodeTargets, PlanOptions, PoolFill, RebalancePlan};
 
-use crate::ids::{Bytes, NodeName, Revision, Timestamp, VolumeId, VolumeName};
-use crate::placement::Placement;
-use crate::refusal::RefusalKind;
-use crate::replication::Replica;
-use crate::scheduler::RebuildSide;
+use crate::data::index::RebuildSide;
+use crate::data::replication::{Replica, Replication};
+use crate::data::volume::{Lifecycle, Volume, VolumeState};
+use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
+use crate::nodes::pools::{Demand, Placement, Selector};
+use crate::nodes::space::CommittedSpace;
+use crate::placement::balance::{BalanceView, Move, MoveKind, MoveStage, MoveView, Rebalance, RebalanceView};
+use crate::placement::copy_size::{Arrivals, CopySize};
+use crate::placement::{Request, Service, Spread};
+use crate::scheduler::missing_host;
 use crate::state::State;
 use basalt_desired::ReplicaRole;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Most replicas that a rebalance copies at a time.
-const PARALLEL_MAX: u64 = 4;
-/// Bandwidth in bytes per second that each further concurrent copy needs.
-const SHARE_MIN: u64 = 25 << 20;
-/// Streams of a replica that moves with snapshots: its rebuild, and the two snapshot copies that a node runs
-/// at a time. Each has a token bucket of its own.
-const STREAMS_WITH_SNAPSHOTS: u64 = 3;
+/// Highest fill of the destination of a move in percent. Above it, the scheduler prefers other pools.
+const DESTINATION_PERCENT_MAX: u64 = 80;
 
-/// Request about the balance of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum BalanceRequest {
-    /// Starts a rebalance.
-    Start {
-        /// Moves of a [`RebalancePlan`].
-        moves: Vec<Move>,
-        /// Limit of all its copies together in bytes per second.
-        bandwidth: Option<Bytes>,
-    },
-    /// Ends the rebalance that runs. Unfinished replicas are deleted, and nothing moves back.
-    Cancel,
-    /// Turns the evacuation of failing disks on or off.
-    EvacuateDisks(bool),
+/// Judgement of a move in the present state.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum MoveReadiness {
+    /// The move can go to this stage.
+    Advance(MoveStage),
+    /// Nothing is to be decided: the move is under way, or final.
+    Busy,
+    /// The move cannot go on at the moment, for this reason.
+    Blocked(String),
 }
 
-/// One move of a rebalance.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Move {
-    /// Id of the volume.
-    pub volume: VolumeId,
-    /// Name of the volume when the move was planned.
-    pub name: VolumeName,
-    /// Part of the volume that moves.
-    pub kind: MoveKind,
+/// Space of pools that is spoken for, and that the state does not show as claimed or used.
+pub(crate) struct Arriving {
+    reserved: BTreeMap<Placement, CommittedSpace>,
+    data: Arrivals,
 }
 
-impl Move {
-    /// Most moves of one rebalance. A longer plan is cut, and the next rebalance continues it.
-    pub const MAX: usize = 1_024;
+/// Space that a new replica of a volume needs, with its snapshots.
+#[derive(Clone, Copy)]
+pub(super) struct Load {
+    demand: Demand,
+    data: CopySize,
+}
 
-    /// Returns the estimate of the data that it copies.
-    pub fn size(&self) -> Bytes {
-        match self.kind {
-            MoveKind::Replica { size, .. } => size,
-            MoveKind::Target { .. } => Bytes(0),
-        }
+impl Load {
+    pub(super) fn of(state: &State, volume: &Volume) -> Self {
+        let footprints = state.data.snapshots_of(volume.id).map(|snapshot| snapshot.footprint.0);
+        let size = Bytes(footprints.fold(volume.size.0, u64::saturating_add));
+        Self { demand: Demand::of(&volume.spec, size), data: state.pools().copy_size(volume.id) }
     }
 
-    pub(crate) fn copies_data(&self) -> bool {
-        matches!(self.kind, MoveKind::Replica { .. })
+    /// Returns the guaranteed bytes.
+    pub(super) fn thick(self) -> u64 {
+        if self.demand.thin { 0 } else { self.demand.size.0 }
+    }
+
+    /// Returns the bounds of the bytes outside of a guarantee.
+    pub(super) fn thin(self) -> CopySize {
+        self.data
     }
 }
 
-/// Part of a volume that moves.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum MoveKind {
-    /// One replica, with the volume's snapshots.
-    Replica {
-        /// Pool that it leaves.
-        from: Placement,
-        /// Pool on another node.
-        to: Placement,
-        /// Estimate of its space.
-        size: Bytes,
-    },
-    /// The target.
-    Target {
-        /// Node of the target when the move was planned.
-        from: NodeName,
-        /// Node of an in-sync replica.
-        to: NodeName,
-    },
-}
-
-/// Progress of a move. The last three stages are final.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum MoveStage {
-    /// Not begun.
-    Waiting,
-    /// Begun for an unreplicated volume, which gets its mirror first.
-    Starting,
-    /// The new replica exists beside the old one.
-    Copying,
-    /// Carried out.
-    Done,
-    /// Given up, for this reason.
-    Skipped(String),
-    /// Unfinished when the rebalance was cancelled.
-    Cancelled,
-}
-
-impl MoveStage {
-    /// Returns true if nothing more happens for the move.
-    pub fn is_final(&self) -> bool {
-        matches!(self, Self::Done | Self::Skipped(_) | Self::Cancelled)
-    }
-}
-
-/// Stored settings and work of the balance.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Balance {
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) evacuation_off: bool,
-    /// The last rebalance. It stays after its end, so that its outcome can be read.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) rebalance: Option<Rebalance>,
-}
-
-impl Balance {
-    pub(crate) fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
-/// Rebalance that runs or has ended.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Rebalance {
-    pub(crate) started: Revision,
-    pub(crate) started_at: Timestamp,
-    pub(crate) bandwidth: Option<Bytes>,
-    /// Most moves of replicas at a time.
-    pub(crate) parallel: usize,
-    pub(crate) moves: Vec<(Move, MoveStage)>,
-    /// Positions of the moves that are starting or copying, by volume.
-    pub(crate) running: BTreeMap<VolumeId, usize>,
-}
-
-impl Rebalance {
-    pub(crate) fn new(
-        started: Revision,
-        started_at: Timestamp,
-        moves: &[Move],
-        bandwidth: Option<Bytes>,
-    ) -> Self {
-        let affordable = bandwidth.map_or(PARALLEL_MAX, |limit| (limit.0 / SHARE_MIN).min(PARALLEL_MAX));
-        let copies = moves.iter().filter(|planned| planned.copies_data()).count();
-        let parallel = usize::try_from(affordable).unwrap_or(1).min(copies).max(1);
-        let moves = moves.iter().map(|planned| (planned.clone(), MoveStage::Waiting)).collect();
-        Self { started, started_at, bandwidth, parallel, moves, running: BTreeMap::new() }
+impl Arriving {
+    pub(crate) fn new(state: &State, reserved: BTreeMap<Placement, CommittedSpace>) -> Self {
+        Self { reserved, data: state.pools().arrivals() }
     }
 
-    pub(crate) fn has_ended(&self) -> bool {
-        self.moves.iter().all(|(_, stage)| stage.is_final())
-    }
-}
-
-/// Settings and work of the balance, for display.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BalanceView {
-    /// True if the pools of failing disks are evacuated.
-    pub evacuates_disks: bool,
-    /// The rebalance that runs, or the last one.
-    pub rebalance: Option<RebalanceView>,
-}
-
-/// Progress of a rebalance.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RebalanceView {
-    /// Revision that started it, which also identifies it.
-    pub started: Revision,
-    /// Time at which it was started.
-    pub started_at: Timestamp,
-    /// Limit of all its copies together in bytes per second.
-    pub bandwidth: Option<Bytes>,
-    /// All moves, in the order of the plan.
-    pub moves: Vec<MoveView>,
-}
-
-impl RebalanceView {
-    /// Returns true if all moves are final.
-    pub fn has_ended(&self) -> bool {
-        self.moves.iter().all(|view| view.stage.is_final())
-    }
-}
-
-/// Progress of one move.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MoveView {
-    /// The move.
-    pub planned: Move,
-    /// Stage.
-    pub stage: MoveStage,
-    /// Progress of the copy.
-    pub percent: Option<u8>,
-    /// Reason why the move cannot go on at the moment.
-    pub obstacle: Option<String>,
-}
-
-/// Reason why a [`BalanceRequest`] is refused.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[serde(rename_all = "snake_case")]
-pub enum BalanceRefusal {
-    /// Second rebalance.
-    #[error("a rebalance is running: wait for it, or end it with `kubectl basalt rebalance --cancel`")]
-    Running,
-    /// Plan that is empty or too long.
-    #[error("a rebalance has 1 to {} moves", Move::MAX)]
-    Moves,
-    /// Bandwidth that is too low.
-    #[error("the bandwidth of a rebalance must be at least 1Mi per second")]
-    Bandwidth,
-}
-
-impl BalanceRefusal {
-    pub(crate) fn kind(&self) -> RefusalKind {
-        match self {
-            Self::Running => RefusalKind::Precondition,
-            Self::Moves | Self::Bandwidth => RefusalKind::Invalid,
-        }
+    /// Counts a new replica of a volume in.
+    pub(crate) fn add(&mut self, state: &State, volume: &Volume, to: &Placement) {
+        let load = Load::of(state, volume);
+        self.reserved.entry(to.clone()).or_default().add(state.pools().claim_of(to, load.demand));
+        let data = self.data.entry(to.clone()).or_default();
+        data.0 = data.0.saturating_add(load.data.most.0);
     }
 }
 
 impl State {
+    /// Returns the next step of a move.
+    pub(crate) fn judge_move(&self, planned: &Move, stage: &MoveStage, arriving: &Arriving) -> MoveReadiness {
+        if stage.is_final() {
+            return MoveReadiness::Busy;
+        }
+        let active = |volume: &&Volume| volume.lifecycle == Lifecycle::Active;
+        let Some(volume) = self.volumes().get(&planned.volume).filter(active) else {
+            return skip("the volume was deleted or released");
+        };
+        let verdict = match &planned.kind {
+            MoveKind::Replica { from, to, .. } if *stage == MoveStage::Copying => {
+                Ok(self.judge_copy(volume, from, to))
+            }
+            _ if volume.spec.replica_policy.follow_pod => Ok(skip("the volume follows its pod")),
+            MoveKind::Replica { from, to, .. } => self.judge_start(volume, stage, (from, to), arriving),
+            MoveKind::Target { to, .. } => self.judge_target(volume, to),
+        };
+        verdict.unwrap_or_else(MoveReadiness::Blocked)
+    }
+
+    fn judge_start(
+        &self,
+        volume: &Volume,
+        stage: &MoveStage,
+        (from, to): (&Placement, &Placement),
+        arriving: &Arriving,
+    ) -> Result<MoveReadiness, String> {
+        if volume.placements().all(|at| at != from) {
+            return Ok(skip("the replica has moved or was removed meanwhile"));
+        }
+        check_steady(volume)?;
+        self.check_destination(volume, Load::of(self, volume), (from, to), arriving)?;
+        let is_mirrored = volume.replicas().block_size().is_some()
+            && self.data.snapshots_of(volume.id).all(|one| one.replication.is_some() || one.is_going());
+        match stage {
+            _ if is_mirrored => Ok(MoveReadiness::Advance(MoveStage::Copying)),
+            MoveStage::Waiting => Ok(MoveReadiness::Advance(MoveStage::Starting)),
+            _ => Err("the volume is getting its mirror".to_owned()),
+        }
+    }
+
+    fn judge_copy(&self, volume: &Volume, from: &Placement, to: &Placement) -> MoveReadiness {
+        let Some((replication, new)) = volume.replication.as_ref().and_then(|all| Some((all, all.at(to)?)))
+        else {
+            return skip("the new replica failed or was not needed, and was removed");
+        };
+        let is_arriving = |copy: &Replica| copy.placement == *to && copy.trouble().is_none();
+        match replication.at(from) {
+            Some(_) if replication.replicas.len() <= volume.spec.replicas.into() => {
+                skip("the volume needs both the old and the new replica")
+            }
+            _ if !volume.state.is_served() => MoveReadiness::Blocked("the volume is not served".to_owned()),
+            _ if !new.role.is_member() => MoveReadiness::Busy,
+            Some(_) => MoveReadiness::Blocked(
+                replication.obstacle().unwrap_or_else(|| "the old replica has yet to leave".to_owned()),
+            ),
+            None if self.data.snapshots_of(volume.id).any(|one| one.incomplete_copies().any(is_arriving)) => {
+                MoveReadiness::Busy
+            }
+            // The next plan must see the space as free.
+            None if self.has_copy(&from.node, volume.id) && self.nodes.is_in_service(from) => {
+                MoveReadiness::Busy
+            }
+            None => MoveReadiness::Advance(MoveStage::Done),
+        }
+    }
+
+    fn judge_target(&self, volume: &Volume, to: &NodeName) -> Result<MoveReadiness, String> {
+        let Some((replication, successor)) =
+            volume.replication.as_ref().and_then(|all| Some((all, all.on(to)?)))
+        else {
+            return Ok(skip("the node has no replica of the volume"));
+        };
+        if replication.target != Some(successor.id) {
+            check_steady(volume)?;
+            self.check_successor(volume, &successor.placement)?;
+        }
+        Ok(MoveReadiness::Advance(MoveStage::Done))
+    }
+
+    /// Checks that the target can move to a pool, and that no host loses its path if a replica is there.
+    pub(super) fn check_successor(&self, volume: &Volume, to: &Placement) -> Result<(), String> {
+        let node = &to.node;
+        if self.nodes.sheds_targets(to)
+            || !self.nodes.is_in_service(to)
+            || !service(volume).is_offered_by(&self.nodes, node)
+        {
+            return Err(format!("node {node} takes no target of this volume"));
+        }
+        let pair = volume.replication.as_ref().and_then(|all| all.target_replica().zip(all.at(to)));
+        match pair.and_then(|(target, successor)| missing_host(target, successor)) {
+            Some(host) => Err(format!("host {host} is not connected to node {node}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a replica may go to a pool: by the rules of placement, with headroom, and without the loss
+    /// of a zone.
+    pub(super) fn check_destination(
+        &self,
+        volume: &Volume,
+        load: Load,
+        (from, to): (&Placement, &Placement),
+        arriving: &Arriving,
+    ) -> Result<(), &'static str> {
+        if self.has_copy(&to.node, volume.id) {
+            return Err("the node holds a replica of the volume, or has yet to delete one");
+        }
+        if self.nodes.distrusts(to) {
+            return Err("a disk of the pool is failing");
+        }
+        let label = volume.spec.replica_policy.spread_label.as_deref();
+        let spread = Spread::of(&self.nodes, label, volume.placements().filter(|at| *at != from));
+        if spread.is_new(&self.nodes, from) && !spread.is_new(&self.nodes, to) {
+            return Err("two replicas would share a zone");
+        }
+        let request = Request {
+            selector: &Selector { node: None, ..volume.spec.selector.clone() },
+            demand: load.demand,
+            claimed: &|_| Bytes(0),
+            reserved: &arriving.reserved,
+            arrivals: &arriving.data,
+            spread: &spread,
+            service: Service { block_size: self.block_size_of(volume), ..service(volume) },
+            size: &|_| load.data,
+            displaces_bases: false,
+        };
+        let is_destination = |_: &NodeName, pool: &PoolName| *pool == to.pool;
+        if request.place_on(self.pools(), self.nodes.get(&to.node), is_destination).is_err()
+            || !request.service.is_offered_by(&self.nodes, &to.node)
+        {
+            return Err("the pool is away, takes no replicas, or does not fit the volume");
+        }
+        let has_headroom = self.room(to).is_some_and(|mut room| {
+            room.claim.add(arriving.reserved.get(to).copied().unwrap_or_default());
+            room.expecting(arriving.data.get(to).copied().unwrap_or_default())
+                .holds(Bytes(load.thick().saturating_add(load.data.most.0)), DESTINATION_PERCENT_MAX)
+        });
+        if has_headroom { Ok(()) } else { Err("the pool would be too full") }
+    }
+
+    /// Returns the block size that a volume has, or will have with a mirror.
+    fn block_size_of(&self, volume: &Volume) -> Option<u32> {
+        volume.replicas().block_size().or_else(|| self.nodes.block_size(&volume.placement))
+    }
+
+    /// Plans a rebalance. Its time grows with the number of replicas times the number of pools, so a large
+    /// cluster plans on a copy of its state.
+    pub fn plan_rebalance(&self, options: PlanOptions) -> RebalancePlan {
+        plan::rebalance(self, options)
+    }
+
     /// Returns the settings of the balance, and the progress of the last rebalance.
     pub fn balance(&self) -> BalanceView {
-        let rebalance = self.balance.rebalance.as_ref().map(|rebalance| {
+        let rebalance = self.policies.rebalance().map(|rebalance| {
             let arriving = Arriving::new(self, BTreeMap::new());
             let copies = rebalance.moves.iter().any(|(one, stage)| one.copies_data() && !stage.is_final());
             let view = |(planned, stage): &(Move, MoveStage)| {
@@ -257,34 +257,25 @@ impl State {
                 moves: rebalance.moves.iter().map(view).collect(),
             }
         });
-        BalanceView { evacuates_disks: !self.balance.evacuation_off, rebalance }
-    }
-
-    /// Returns the pools that a replica of a volume is moving from and to.
-    pub(crate) fn running_move(&self, id: VolumeId) -> Option<(&Placement, &Placement)> {
-        let rebalance = self.balance.rebalance.as_ref()?;
-        match &rebalance.moves.get(*rebalance.running.get(&id)?)?.0.kind {
-            MoveKind::Replica { from, to, .. } => Some((from, to)),
-            MoveKind::Target { .. } => None,
-        }
+        BalanceView { evacuates_disks: self.policies.evacuates_disks(), rebalance }
     }
 
     /// Returns the old and the new replica of a running move, while both exist.
     pub(crate) fn moving_replicas(&self, id: VolumeId) -> Option<(&Replica, &Replica)> {
-        let (from, to) = self.running_move(id)?;
-        let replication = self.replication(id)?;
+        let (from, to) = self.policies.running_move(id)?;
+        let replication = self.data.replication(id)?;
         replication.at(from).zip(replication.at(to))
     }
 
     /// Returns the share of the rebalance's bandwidth that each stream of a moving volume gets. A volume that
     /// lacks redundancy is not held back by it.
     pub(crate) fn move_bandwidth(&self, id: VolumeId) -> Option<Bytes> {
-        self.running_move(id)?;
-        let (rebalance, volume) = (self.balance.rebalance.as_ref()?, self.volumes.get(&id)?);
+        self.policies.running_move(id)?;
+        let (rebalance, volume) = (self.policies.rebalance()?, self.volumes().get(&id)?);
         if volume.replication.as_ref()?.members().count() < volume.spec.replicas.into() {
             return None;
         }
-        let with_snapshots = self.snapshots_of(id).any(|one| one.incomplete_copies().next().is_some());
+        let with_snapshots = self.data.snapshots_of(id).any(|one| one.incomplete_copies().next().is_some());
         let streams = rebalance.parallel as u64 * if with_snapshots { STREAMS_WITH_SNAPSHOTS } else { 1 };
         Some(Bytes(rebalance.bandwidth?.0 / streams))
     }
@@ -296,11 +287,47 @@ impl State {
             let (_, new) =
                 self.moving_replicas(*id).filter(|(_, new)| new.role == ReplicaRole::Rebuilding)?;
             let replica = match side {
-                RebuildSide::Source => self.replication(*id)?.target_replica()?,
+                RebuildSide::Source => self.data.replication(*id)?.target_replica()?,
                 RebuildSide::Destination => new,
             };
             Some(u32::from(replica.node() == node))
         };
-        self.balance.rebalance.iter().flat_map(|rebalance| rebalance.running.keys()).filter_map(is_here).sum()
+        self.policies
+            .rebalance()
+            .into_iter()
+            .flat_map(|rebalance| rebalance.running.keys())
+            .filter_map(is_here)
+            .sum()
     }
 }
+
+/// Checks that a volume has exactly its replicas, all in sync, and that nothing about them is changing.
+pub(super) fn check_steady(volume: &Volume) -> Result<(), &'static str> {
+    let is_settled = |replication: &Replication| {
+        let is_sound = |replica: &Replica| replica.role == ReplicaRole::InSync && replica.is_online();
+        replication.replicas.len() == usize::from(volume.spec.replicas)
+            && replication.replicas.iter().all(is_sound)
+            && replication.is_set_stable(volume.epoch)
+    };
+    match volume.state == VolumeState::Online && volume.replication.as_ref().is_none_or(is_settled) {
+        true => Ok(()),
+        false => Err("the volume is not online with all replicas in sync and in place"),
+    }
+}
+
+fn service(volume: &Volume) -> Service {
+    Service {
+        block_size: None,
+        size: volume.size,
+        iscsi: volume.spec.iscsi,
+        is_single: volume.spec.replicas == 1,
+    }
+}
+
+fn skip(why: &str) -> MoveReadiness {
+    MoveReadiness::Advance(MoveStage::Skipped(why.to_owned()))
+}
+
+/// Streams of a replica that moves with snapshots: its rebuild, and the two snapshot copies that a node runs
+/// at a time. Each has a token bucket of its own.
+const STREAMS_WITH_SNAPSHOTS: u64 = 3;

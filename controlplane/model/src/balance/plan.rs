@@ -6,12 +6,13 @@
 //! counts, and makes no even pair of pools uneven. No later plan therefore reverses a move, unless the data
 //! has changed.
 
-use super::checks::{Arriving, Load, check_steady};
-use super::{Move, MoveKind};
+use super::{Arriving, Load, check_steady};
+use crate::data::volume::{Lifecycle, Volume};
 use crate::ids::{Bytes, NodeName, VolumeId};
-use crate::placement::{FEW_VOLUMES, Placement, is_comparable};
+use crate::nodes::pools::Placement;
+use crate::placement::balance::{Move, MoveKind};
+use crate::placement::{FEW_VOLUMES, is_comparable};
 use crate::state::State;
-use crate::volume::{Lifecycle, Volume};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -97,33 +98,28 @@ struct Planner<'a> {
     moved: BTreeMap<VolumeId, (Placement, Placement)>,
 }
 
-impl State {
-    /// Plans a rebalance. Its time grows with the number of replicas times the number of pools, so a large
-    /// cluster plans on a copy of its state.
-    pub fn plan_rebalance(&self, options: PlanOptions) -> RebalancePlan {
-        let mut planner = Planner {
-            state: self,
-            options,
-            plan: RebalancePlan::default(),
-            candidates: Vec::new(),
-            replicas: Vec::new(),
-            arriving: Arriving::new(self, BTreeMap::new()),
-            moved: BTreeMap::new(),
-        };
-        for node in self.nodes.values() {
-            let pools =
-                node.spec.pools.keys().map(|pool| Placement { node: node.name.clone(), pool: pool.clone() });
-            let open = pools.filter(|pool| self.is_in_service(pool) && !self.is_drained(pool));
-            open.for_each(|pool| planner.measure(pool));
-        }
-        if options.pools {
-            planner.even_out_pools(|planner, pool| planner.fill(pool, 0), Planner::best_candidate);
-            planner
-                .even_out_pools(|planner, pool| planner.replicas[pool].into(), Planner::smallest_candidate);
-        }
-        planner.even_out_targets();
-        planner.plan
+pub(super) fn rebalance(state: &State, options: PlanOptions) -> RebalancePlan {
+    let mut planner = Planner {
+        state,
+        options,
+        plan: RebalancePlan::default(),
+        candidates: Vec::new(),
+        replicas: Vec::new(),
+        arriving: Arriving::new(state, BTreeMap::new()),
+        moved: BTreeMap::new(),
+    };
+    for node in state.nodes().values() {
+        let pools =
+            node.spec.pools.keys().map(|pool| Placement { node: node.name.clone(), pool: pool.clone() });
+        let open = pools.filter(|pool| state.nodes.is_in_service(pool) && !state.nodes.is_drained(pool));
+        open.for_each(|pool| planner.measure(pool));
     }
+    if options.pools {
+        planner.even_out_pools(|planner, pool| planner.fill(pool, 0), Planner::best_candidate);
+        planner.even_out_pools(|planner, pool| planner.replicas[pool].into(), Planner::smallest_candidate);
+    }
+    planner.even_out_targets();
+    planner.plan
 }
 
 impl<'a> Planner<'a> {
@@ -135,7 +131,10 @@ impl<'a> Planner<'a> {
         // Clones share data with their origin: a move would take more space than it frees.
         let shares = |volume: &Volume| {
             state.origin_of(volume.id).is_some()
-                || state.snapshots_of(volume.id).any(|snapshot| state.clones_of(snapshot.id).next().is_some())
+                || state
+                    .data
+                    .snapshots_of(volume.id)
+                    .any(|snapshot| state.clones_of(snapshot.id).next().is_some())
         };
         let loads: Vec<_> = here.map(|volume| (volume, Load::of(state, volume))).collect();
         let most: u128 = loads.iter().map(|(_, load)| u128::from(load.thin().most.0)).sum();
@@ -262,11 +261,11 @@ impl<'a> Planner<'a> {
 
     fn even_out_targets(&mut self) {
         let state = self.state;
-        let live = state.nodes.keys().filter(|node| state.is_live(node));
+        let live = state.nodes().keys().filter(|node| state.nodes.is_live(node));
         let mut counts: BTreeMap<NodeName, (u32, u32)> = live.map(|node| (node.clone(), (0, 0))).collect();
         // Volumes whose target may move, each with its planned node and its choices.
         let mut movable: Vec<(&Volume, NodeName, Vec<NodeName>)> = Vec::new();
-        for volume in state.volumes.values().filter(|volume| volume.lifecycle == Lifecycle::Active) {
+        for volume in state.volumes().values().filter(|volume| volume.lifecycle == Lifecycle::Active) {
             let node = self.final_pool(volume, &volume.placement).node;
             counts.entry(volume.placement.node.clone()).and_modify(|(before, _)| *before += 1);
             counts.entry(node.clone()).and_modify(|(_, after)| *after += 1);

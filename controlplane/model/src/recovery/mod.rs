@@ -8,17 +8,18 @@ mod nodes;
 mod volumes;
 
 use crate::command::FeatureLevel;
+use crate::data::merge::Evidence;
+use crate::data::replication::LinkKey;
 use crate::ids::{ClusterId, Incarnation, InvalidName, NodeName, Revision, Timestamp, VolumeId};
-use crate::merge::Evidence;
-pub use crate::merge::Object;
-use crate::node::{NodeSpec, PoolSpec};
-use crate::replication::LinkKey;
+use crate::nodes::node::{NodeSpec, PoolSpec};
 use crate::state::State;
 use basalt_desired::NamedDisks;
-pub use basalt_desired::{Inventory, PoolDisks};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+
+pub use crate::data::merge::Object;
+pub use basalt_desired::{Inventory, PoolDisks};
 
 /// Inventories by node.
 pub type Inventories = BTreeMap<NodeName, Inventory>;

@@ -1,11 +1,11 @@
 //! Nodes of a recovered state, and those that the recovery waits for.
 
 use super::{Recovery, RecoveryError};
-use crate::cache::CacheSpec;
+use crate::data::merge::Evidence;
 use crate::ids::{DiskPath, InvalidName, NodeName, PoolName};
-use crate::merge::Evidence;
-use crate::node::{AllocationUnit, Node, NodeSpec, PoolSpec};
-use crate::space::OverProvisioning;
+use crate::nodes::cache::CacheSpec;
+use crate::nodes::node::{AllocationUnit, Node, NodeSpec, PoolSpec};
+use crate::nodes::space::OverProvisioning;
 use basalt_desired::{Cores, DesiredNode, Inventory};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -42,7 +42,7 @@ impl Recovery<'_> {
                 node.abandoned = true;
                 self.plan.abandoned.insert(name.clone());
             }
-            self.state.nodes.insert(name, node);
+            self.state.nodes.insert(node);
         }
         Ok(())
     }

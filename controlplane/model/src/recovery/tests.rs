@@ -1,12 +1,16 @@
 //! Recoveries from pools alone, and from the desired state that such a recovery gives.
 
 use super::*;
-use crate::spec::tests::full_policy;
-use crate::{
-    Body, Command, Cores, Epoch, Lifecycle, Listener, PoolId, PoolSpec, ReplicaId, SetVersion, Transport,
+use crate::command::{Body, Command};
+use crate::data::spec::tests::full_policy;
+use crate::data::volume::Lifecycle;
+use crate::ids::{Epoch, PoolId};
+use crate::nodes::node::PoolSpec;
+use basalt_desired::{
+    AttachedHost, Cores, FoundCopy, FoundKind, FoundPool, FoundReplica, Listener, Provision, Reservation,
+    Transport,
 };
-use basalt_desired::{AttachedHost, FoundCopy, FoundKind, FoundPool, FoundReplica, Provision, Reservation};
-use basalt_ids::Generation;
+use basalt_ids::{Generation, ReplicaId, SetVersion};
 
 fn node(number: u32) -> NodeName {
     NodeName::new(format!("node-{number}")).unwrap()
@@ -98,7 +102,7 @@ fn recovered(inventories: &Inventories, request: &Request) -> (Vec<RecoveryOutco
     let revision = Revision(state.revision.0 + State::RECOVERY_JUMP);
     state.apply(revision, &Command::new(Timestamp(1), None, start)).result.unwrap();
     assert_eq!(State::decode(&state.encode().unwrap()).unwrap(), state, "the index is right");
-    assert!(state.nodes.keys().all(|node| state.tombstones_on(node).count() == 0), "nothing is deleted");
+    assert!(state.nodes().keys().all(|node| state.tombstones_on(node).count() == 0), "nothing is deleted");
     (plan.items.iter().map(|item| item.verdict).collect(), state)
 }
 
@@ -108,7 +112,7 @@ fn give_orders(inventories: &mut Inventories, request: &Request) {
 }
 
 fn set(state: &State) -> (u64, Vec<u32>) {
-    let replication = state.replication(id(1)).unwrap();
+    let replication = state.data.replication(id(1)).unwrap();
     (replication.set_version.0, replication.members().map(|member| member.id.0).collect())
 }
 
@@ -121,7 +125,7 @@ fn the_highest_set_on_the_disks_counts_and_nobody_serves_before_it_is_verified()
     ]);
     let (verdicts, state) = recovered(&inventories, &request);
     assert_eq!((verdicts, set(&state)), (vec![RecoveryOutcome::Recovered], (6, vec![2, 5])));
-    assert_eq!(state.volumes[&id(1)].uid, "uid".parse().ok());
+    assert_eq!(state.volumes()[&id(1)].uid, "uid".parse().ok());
     let orders = state.desired(&node(2)).unwrap();
     assert_eq!(
         (orders.cluster, orders.pools[0].id),
@@ -137,7 +141,7 @@ fn the_highest_set_on_the_disks_counts_and_nobody_serves_before_it_is_verified()
 fn a_link_key_keeps_its_flag_and_a_new_one_is_authenticated() {
     let (mut inventories, request) = cluster([vec![replica(1, 4, &[1, 2])], vec![replica(2, 4, &[1, 2])]]);
     let links = |inventories: &Inventories| {
-        let links = recovered(inventories, &request).1.replication(id(1)).unwrap().internal.links;
+        let links = recovered(inventories, &request).1.data.replication(id(1)).unwrap().internal.links;
         (links.key, links.authenticated)
     };
     assert_eq!(links(&inventories), (LinkKey([1; 16]), true));
@@ -164,7 +168,7 @@ fn a_silent_node_is_waited_for_and_its_member_leaves_the_choice_to_a_person() {
         assert_eq!((Vec::from_iter(plan.waiting.into_keys()), state), (vec![node(2)], None));
         request.without.insert(node(2));
         let (verdicts, state) = recovered(&inventories, &request);
-        assert_eq!((verdicts, state.nodes[&node(2)].abandoned), (vec![RecoveryOutcome::NeedsChoice], true));
+        assert_eq!((verdicts, state.nodes()[&node(2)].abandoned), (vec![RecoveryOutcome::NeedsChoice], true));
         // Either the state has the lost member, or its version is below that of the record which names it.
         assert_eq!(set(&state), if has_orders { (5, vec![2]) } else { (3, vec![1]) });
         request.without.insert(node(9));
@@ -189,7 +193,7 @@ fn a_node_that_may_have_joined_unnoticed_leaves_the_choice_to_a_person() {
         request.without.insert(node(silent));
         let (verdicts, state) = recovered(&inventories, &request);
         assert_eq!(verdicts, [verdict]);
-        assert_eq!(state.replication(id(1)).unwrap().internal.unread, (!has_orders).then(|| node(3)));
+        assert_eq!(state.data.replication(id(1)).unwrap().internal.unread, (!has_orders).then(|| node(3)));
     }
 }
 
@@ -197,7 +201,7 @@ fn a_node_that_may_have_joined_unnoticed_leaves_the_choice_to_a_person() {
 fn a_volume_writes_through_unless_an_order_says_that_its_hosts_flush() {
     let (mut inventories, request) = cluster([vec![replica(1, 4, &[1])]]);
     let writes_through = |inventories: &Inventories| {
-        recovered(inventories, &request).1.replication(id(1)).unwrap().internal.write_through
+        recovered(inventories, &request).1.data.replication(id(1)).unwrap().internal.write_through
     };
     assert!(writes_through(&inventories));
     give_orders(&mut inventories, &request);
@@ -282,7 +286,7 @@ fn sockets_stay_open_and_disks_keep_their_driver() {
     (orders.pools[0].driver, orders.unsafe_no_iommu) = (crate::DiskDriver::Vfio, true);
     let (_, state) = recovered(&inventories, &request);
     assert_eq!(state.desired(&node(2)).unwrap().sockets[0].host, host);
-    let spec = &state.nodes[&node(1)].spec;
+    let spec = &state.nodes()[&node(1)].spec;
     assert!(spec.uses_vfio() && spec.unsafe_no_iommu);
 }
 
@@ -303,8 +307,11 @@ fn data_that_nobody_claims_is_kept_and_not_served() {
             RecoveryOutcome::Released
         ]
     );
-    assert_eq!(state.volumes[&id(2)].lifecycle, Lifecycle::Released);
-    assert_eq!((state.snapshots[&id(4)].source, &state.snapshots[&id(4)].placement.node), (id(2), &node(1)));
+    assert_eq!(state.volumes()[&id(2)].lifecycle, Lifecycle::Released);
+    assert_eq!(
+        (state.snapshots()[&id(4)].source, &state.snapshots()[&id(4)].placement.node),
+        (id(2), &node(1))
+    );
     assert_eq!(state.desired(&node(1)).unwrap().trash[0].volume, id(3));
 }
 
@@ -316,7 +323,7 @@ fn every_copy_of_a_snapshot_is_listed_and_only_committed_ones_are_holders() {
     let removed = FoundCopy { deleted: true, generation: Generation(4), ..taken.clone() };
     let (inventories, request) = cluster([vec![taken], vec![copied.clone()], vec![copied], vec![removed]]);
     let (_, state) = recovered(&inventories, &request);
-    let copies = state.replication(id(4)).unwrap();
+    let copies = state.data.replication(id(4)).unwrap();
     let roles = [1, 2, 3, 4].map(|number| copies.on(&node(number)).map(|copy| copy.role));
     assert_eq!(roles, [Some(OutOfSync), Some(InSync), Some(InSync), Some(OutOfSync)]);
     assert_eq!(copies.block_size, Some(4096));
@@ -332,7 +339,7 @@ fn a_snapshot_that_has_moved_since_its_desired_state_is_found() {
         let (mut after, _) = cluster([vec![], vec![], vec![FoundCopy { deleted, ..copied().remove(0) }]]);
         after.iter_mut().for_each(|(node, found)| found.orders.clone_from(&before[node].orders));
         let (_, state) = recovered(&after, &request);
-        assert!(state.replication(id(4)).unwrap().members().any(|copy| *copy.node() == node(3)));
+        assert!(state.data.replication(id(4)).unwrap().members().any(|copy| *copy.node() == node(3)));
     }
 }
 
@@ -343,7 +350,7 @@ fn holders_after<const N: usize>(before: [Vec<FoundCopy>; N], after: [Vec<FoundC
     give_orders(&mut before, &request);
     after.iter_mut().for_each(|(node, found)| found.orders.clone_from(&before[node].orders));
     let (_, state) = recovered(&after, &request);
-    let copies = state.replication(id(4)).unwrap();
+    let copies = state.data.replication(id(4)).unwrap();
     assert!(copies.replicas.len() <= ReplicaId::PER_VOLUME_MAX);
     copies.members().map(|copy| copy.node().clone()).collect()
 }
@@ -389,7 +396,7 @@ fn a_surplus_copy_of_a_snapshot_is_listed_only_beside_a_committed_one() {
         let (mut after, _) = cluster([held, vec![], vec![FoundCopy { deleted, ..surplus }]]);
         after.iter_mut().for_each(|(node, found)| found.orders.clone_from(&before[node].orders));
         let (_, state) = recovered(&after, &request);
-        let listed = state.replication(id(4)).unwrap();
+        let listed = state.data.replication(id(4)).unwrap();
         assert_eq!(listed.on(&node(3)).map(|entry| entry.role.is_member()), has_holder.then_some(false));
         assert_eq!(listed.internal.copies, 2);
     }
@@ -408,7 +415,7 @@ fn the_plan_warns_of_reservations_that_no_data_directory_has_kept() {
 fn a_volume_that_has_left_its_node_is_adopted_with_its_own_topology() {
     let (inventories, request) = cluster([vec![copy(1, "data", FoundKind::Thin)], vec![]]);
     let (_, state) = recovered(&inventories, &request);
-    let (free, mut pinned) = (&state.volumes[&id(1)], state.volumes[&id(1)].clone());
+    let (free, mut pinned) = (&state.volumes()[&id(1)], state.volumes()[&id(1)].clone());
     pinned.spec.selector.node = Some(node(2));
     assert_eq!(state.check_adoption(&pinned, &pinned.spec), Ok(()));
     assert!(state.check_adoption(free, &pinned.spec).is_err());
@@ -436,8 +443,11 @@ fn a_family_gets_the_newest_wrap_of_any_copy() {
     let (inventories, request) =
         cluster([vec![with(2, replica(1, 4, &[1, 2])), snapshot], vec![with(1, replica(2, 4, &[1, 2]))]]);
     let (_, state) = recovered(&inventories, &request);
-    assert!(state.volumes[&id(1)].spec.encrypted);
-    assert_eq!((state.snapshots[&id(2)].key, state.keys[&key].stage), (Some(key), crate::KeyStage::Retiring));
+    assert!(state.volumes()[&id(1)].spec.encrypted);
+    assert_eq!(
+        (state.snapshots()[&id(2)].key, state.keys()[&key].stage),
+        (Some(key), crate::KeyStage::Retiring)
+    );
     assert_eq!(state.desired(&node(2)).unwrap().volumes[0].key, Some(wrap(3)));
 }
 
@@ -453,7 +463,7 @@ fn a_cache_comes_from_the_desired_state_and_its_consent_from_the_object() {
     inventories.get_mut(&node(1)).unwrap().orders = orders;
     let found = |request: &Request| {
         let (_, state) = recovered(&inventories, request);
-        state.nodes[&node(1)].spec.pools.values().find_map(|pool| pool.cache.clone()).unwrap()
+        state.nodes()[&node(1)].spec.pools.values().find_map(|pool| pool.cache.clone()).unwrap()
     };
     assert_eq!(found(&request), cache);
     request.nodes.clear();
@@ -485,7 +495,7 @@ fn imports_without_a_provenance_are_released_and_an_unsealed_one_is_never_ready(
             (basalt_desired::Content::Imported { base: None }, Provision::Create);
         inventory.pools.values_mut().flatten().for_each(|pool| pool.copies.retain(|_| is_sealed));
         let (_, state) = recovered(&inventories, &request);
-        let snapshot = &state.snapshots[&id(2)];
+        let snapshot = &state.snapshots()[&id(2)];
         assert_eq!((&snapshot.lifecycle, snapshot.taken_at.is_some()), (&Lifecycle::Released, is_sealed));
     }
 }
@@ -503,7 +513,7 @@ fn an_import_keeps_its_owner_and_block_size_and_only_a_sealed_one_its_name() {
             (basalt_desired::Content::Imported { base: None }, Provision::Create);
         inventory.pools.values_mut().flatten().for_each(|pool| pool.copies.retain(|_| is_sealed));
         let (_, state) = recovered(&inventories, &request);
-        let snapshot = &state.snapshots[&id(2)];
+        let snapshot = &state.snapshots()[&id(2)];
         assert!(snapshot.is_internal() && snapshot.lifecycle == Lifecycle::Active);
         assert_eq!((snapshot.block_size(), snapshot.volume.as_str()), (Some(512), "standby"));
         assert_eq!(

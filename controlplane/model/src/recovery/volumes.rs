@@ -1,21 +1,22 @@
 //! Volumes and snapshots of a recovered state.
 
 use super::{Item, Recovery, RecoveryOutcome};
-use crate::attachment::{Attachment, Attachments};
-use crate::dataset::Dataset;
+use crate::data::attachment::{Attachment, Attachments};
+use crate::data::dataset::Dataset;
+use crate::data::import::Import;
+use crate::data::merge::{Evidence, Place, Role};
+use crate::data::replication::{LinkKey, Links, Replica, Replication, Stage};
+use crate::data::snapshot::Snapshot;
+use crate::data::spec::VolumeSpec;
+use crate::data::sufficiency::Need;
+use crate::data::volume::{Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeState};
 use crate::ids::{
     Bytes, Epoch, HostId, HostNqn, InvalidName, NodeName, ObjectUid, PoolName, Revision, SnapshotName,
     VolumeName,
 };
-use crate::import::Import;
-use crate::key::{Key, KeyStage};
-use crate::merge::{Evidence, Place, Role};
-use crate::placement::Placement;
-use crate::replication::{LinkKey, Links, Replica, Replication, Stage};
-use crate::snapshot::Snapshot;
-use crate::sufficiency::Need;
+use crate::keys::{Key, KeyStage};
+use crate::nodes::pools::Placement;
 use crate::trash::Retention;
-use crate::volume::{Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeSpec, VolumeState};
 use basalt_clock::planted;
 use basalt_desired::{Content, FoundCopy, FoundKind, Provision, ReplicaRole, Reservation, VolumePolicy};
 use basalt_ids::{ReplicaId, WrappedKey};
@@ -66,7 +67,7 @@ impl Recovery<'_> {
     /// Lists a key with the newest wrap of its family. A rotation may have been under way, so the older
     /// wrapping keys are retired again.
     fn add_key(&mut self, wrapped: &WrappedKey) {
-        if self.state.keys.get(&wrapped.id).is_none_or(|known| known.version() < wrapped.version) {
+        if self.state.keys().get(&wrapped.id).is_none_or(|known| known.version() < wrapped.version) {
             let stage = if wrapped.version > 1 { KeyStage::Retiring } else { KeyStage::Ready };
             let key = Key {
                 wrapped: Some(wrapped.clone()),
@@ -89,14 +90,14 @@ impl Recovery<'_> {
         }
         let is_released = *data.get().lifecycle == Lifecycle::Released;
         if data.get().is_snapshot() {
-            state.expendable.extend(evidence.is_expendable().then_some(id));
+            state.data.set_expendable(id, evidence.is_expendable());
         } else if evidence.voids(evidence.reservation.unwrap_or(&Reservation::default())) {
             // The empty reservation is the state's only record of the adoption.
-            state.reset_reservation(id, evidence.adopted);
-        } else {
-            state.reservations.extend(evidence.reservation.map(|stored| (id, stored.clone())));
+            state.data.reset_reservation(id, evidence.adopted);
+        } else if let Some(stored) = evidence.reservation {
+            state.data.set_reservation(id, stored.clone());
         }
-        state.list(data);
+        state.data.insert(data);
         is_released.then_some(RecoveryOutcome::Released)
     }
 
@@ -189,7 +190,7 @@ impl Recovery<'_> {
     /// Replicas of a snapshot that no desired state lists. One that was taken on its node may be left from an
     /// aborted attempt, so it is copied again, unless it is the `best`.
     fn holders(&self, evidence: &Evidence<'_>, best: Placement, key: LinkKey) -> Result<Copies, InvalidName> {
-        let source = evidence.source().and_then(|source| self.state.replication(source));
+        let source = evidence.source().and_then(|source| self.state.data.replication(source));
         let links = source.map_or(Links::fresh(key), |source| source.internal.links);
         let smallest = || evidence.copies().filter_map(|copy| copy.block_size).min();
         let block_size = source.and_then(|source| source.block_size).or_else(smallest);
@@ -345,7 +346,7 @@ impl Recovery<'_> {
     ) -> Result<Snapshot, InvalidName> {
         let named = evidence.object.and_then(|object| VolumeName::new(object.snapshot_of.as_ref()?).ok());
         let source = evidence.source().or_else(|| Some(self.state.volume_named(named.as_ref()?)?.id));
-        let volume = source.and_then(|source| self.state.volumes.get(&source));
+        let volume = source.and_then(|source| self.state.volumes().get(&source));
         let facts = evidence.facts.as_ref();
         let named = named.or_else(|| facts?.volume.clone());
         let block_size = facts.and_then(|facts| facts.block_size);

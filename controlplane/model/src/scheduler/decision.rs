@@ -1,10 +1,10 @@
 //! Decisions of the scheduler, in the form in which the raft log stores them.
 
-use crate::dataset::DatasetRef;
+use crate::data::dataset::DatasetRef;
+use crate::data::replication::{LinkKey, Links};
 use crate::ids::{Epoch, NodeName, VolumeId};
-use crate::node::Problem;
-use crate::placement::Placement;
-use crate::replication::{LinkKey, Links};
+use crate::nodes::node::Problem;
+use crate::nodes::pools::Placement;
 use crate::state::State;
 use basalt_desired::ReplicaRole;
 use basalt_ids::{ReplicaId, SetVersion};
@@ -73,13 +73,13 @@ pub(crate) enum Step {
 impl Decision {
     /// Returns a decision based on the current state; `None` if there are no steps.
     pub(super) fn new(state: &State, id: VolumeId, steps: Vec<Step>) -> Option<Self> {
-        if steps.is_empty() { None } else { Some(Self { id, basis: state.basis(id)?, steps }) }
+        if steps.is_empty() { None } else { Some(Self { id, basis: Basis::of(state, id)?, steps }) }
     }
 }
 
-impl State {
-    pub(crate) fn basis(&self, id: VolumeId) -> Option<Basis> {
-        let DatasetRef { epoch, generation, replicas, .. } = self.dataset(id)?;
-        Some(Basis { epoch, generation, set_version: replicas.mirror().map(|known| known.set_version) })
+impl Basis {
+    pub(crate) fn of(state: &State, id: VolumeId) -> Option<Self> {
+        let DatasetRef { epoch, generation, replicas, .. } = state.data.dataset(id)?;
+        Some(Self { epoch, generation, set_version: replicas.mirror().map(|known| known.set_version) })
     }
 }

@@ -4,13 +4,13 @@
 //! emptied at a time, and none begins while many disks look bad, because a common cause is likelier then.
 
 use super::survey::Action;
-use crate::disks::{DiskSign, Evacuation, EvacuationStage};
+use crate::data::replication::Replication;
+use crate::data::volume::VolumeState;
 use crate::ids::DiskPath;
-use crate::node::Node;
-use crate::placement::Placement;
-use crate::replication::Replication;
+use crate::nodes::disks::{DiskSign, Evacuation, EvacuationStage};
+use crate::nodes::node::Node;
+use crate::nodes::pools::Placement;
 use crate::state::State;
-use crate::volume::VolumeState;
 use basalt_clock::mark;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,10 +65,10 @@ impl DiskWatch {
     /// Returns the changes to the records of evacuations.
     pub(super) fn survey(&mut self, state: &State, now: Duration) -> Vec<Action> {
         let mut before = std::mem::take(&mut self.pools);
-        if state.balance.evacuation_off {
+        if !state.policies.evacuates_disks() {
             return Vec::new();
         }
-        let pools: Vec<(&Node, Placement)> = (state.nodes.values())
+        let pools: Vec<(&Node, Placement)> = (state.nodes().values())
             .flat_map(|node| node.spec.pools.keys().map(move |pool| (node, pool)))
             .map(|(node, pool)| (node, Placement { node: node.name.clone(), pool: pool.clone() }))
             .collect();
@@ -106,7 +106,7 @@ impl DiskWatch {
                 }
                 (_, Some((sign, disk, _))) => {
                     let is_busy = is_busy
-                        .get_or_insert_with(|| pools.iter().any(|(_, other)| state.is_evacuating(other)));
+                        .get_or_insert_with(|| pools.iter().any(|(_, other)| is_evacuating(state, other)));
                     let stage = match self.hindrance(state, &pools, pool, *is_busy, now) {
                         Some(why) => EvacuationStage::Held(why.to_owned()),
                         None => {
@@ -136,7 +136,7 @@ impl DiskWatch {
     ) -> Option<&'static str> {
         let is_refuge = |(node, other): &(&Node, Placement)| {
             other.node != pool.node
-                && state.is_in_service(other)
+                && state.nodes.is_in_service(other)
                 && !node.is_drained(&other.pool)
                 && !node.distrusts(&other.pool)
         };
@@ -144,7 +144,7 @@ impl DiskWatch {
             () if now < self.crowded_at + SETTLE_TIME => {
                 Some("many disks look bad at once, which suggests a common cause")
             }
-            () if !state.is_in_service(pool) => Some("it takes no writes"),
+            () if !state.nodes.is_in_service(pool) => Some("it takes no writes"),
             () if is_busy => Some("another pool is evacuated first"),
             () if !pools.iter().any(is_refuge) => Some("no other node has a sound pool"),
             () => None,
@@ -152,16 +152,14 @@ impl DiskWatch {
     }
 }
 
-impl State {
-    /// Returns true if a pool is evacuated, and holds something that can move now.
-    fn is_evacuating(&self, pool: &Placement) -> bool {
-        let record = self.nodes.get(&pool.node).and_then(|node| node.evacuations.get(&pool.pool));
-        let moves = |state: &VolumeState, replication: Option<&Replication>| {
-            (state.is_served() || *state == VolumeState::Released)
-                && replication.map_or_else(|| self.is_in_service(pool), |known| known.obstacle().is_none())
-        };
-        let mut volumes = self.volumes_on(&pool.node).filter(|one| one.placements().any(|at| at == pool));
-        record.is_some_and(|evacuation| evacuation.stage == EvacuationStage::Running)
-            && volumes.any(|volume| moves(&volume.state, volume.replication.as_ref()))
-    }
+/// Returns true if a pool is evacuated, and holds something that can move now.
+fn is_evacuating(state: &State, pool: &Placement) -> bool {
+    let record = state.nodes.get(&pool.node).and_then(|node| node.evacuations.get(&pool.pool));
+    let moves = |shown: &VolumeState, replication: Option<&Replication>| {
+        (shown.is_served() || *shown == VolumeState::Released)
+            && replication.map_or_else(|| state.nodes.is_in_service(pool), |known| known.obstacle().is_none())
+    };
+    let mut volumes = state.volumes_on(&pool.node).filter(|one| one.placements().any(|at| at == pool));
+    record.is_some_and(|evacuation| evacuation.stage == EvacuationStage::Running)
+        && volumes.any(|volume| moves(&volume.state, volume.replication.as_ref()))
 }

@@ -8,12 +8,11 @@ use super::Review;
 use super::repair::Goal;
 use super::target::missing_host;
 use super::timers::Condition;
+use crate::data::replication::{Replica, Stage};
 use crate::ids::{NodeName, PoolName};
-use crate::node::Problem;
-use crate::placement::{Placement, Spread};
-use crate::replication::{Replica, Stage};
-use crate::state::State;
-use crate::volume::Volume;
+use crate::nodes::node::Problem;
+use crate::nodes::pools::Placement;
+use crate::placement::Spread;
 use basalt_clock::mark;
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
@@ -23,19 +22,9 @@ use std::time::Duration;
 /// of searches for a pool there.
 const FOLLOW_DELAY: Duration = Duration::from_secs(20);
 
-impl State {
-    /// Returns the storage node that a volume follows: the only one that has it attached.
-    pub(crate) fn followed_node<'a>(&self, volume: &'a Volume) -> Option<&'a NodeName> {
-        let mut wanted = volume.attachments.attaching.iter().chain(&volume.attachments.attached);
-        let follows = volume.spec.replica_policy.follow_pod && volume.spec.selector.node.is_none();
-        let node = &wanted.next().filter(|_| follows)?.node;
-        (wanted.next().is_none() && self.nodes.contains_key(node)).then_some(node)
-    }
-}
-
 impl<'a> Review<'a> {
     fn followed_node(&self) -> Option<&'a NodeName> {
-        self.state.followed_node(self.state.volumes.get(&self.id)?)
+        self.state.followed_node(self.state.volumes().get(&self.id)?)
     }
 
     /// Returns true for the replica on the pod's node. One that is leaving does not count, because its mirror
@@ -43,7 +32,7 @@ impl<'a> Review<'a> {
     pub(super) fn is_local(&self, replica: &Replica) -> bool {
         replica.role != ReplicaRole::Leaving
             && self.followed_node() == Some(replica.node())
-            && !self.state.distrusts(&replica.placement)
+            && !self.state.nodes.distrusts(&replica.placement)
     }
 
     /// Adds a replica on the pod's node, if that has none and has room. Returns true if it did.
@@ -58,7 +47,7 @@ impl<'a> Review<'a> {
             return false;
         }
         self.notes.timers.wake_in(FOLLOW_DELAY);
-        if !self.is_fully_redundant(goal, retained) || !self.service.is_offered_by(state, home) {
+        if !self.is_fully_redundant(goal, retained) || !self.service.is_offered_by(&state.nodes, home) {
             return false;
         }
         let has_headroom = self.headroom_test(goal);

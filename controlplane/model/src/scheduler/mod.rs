@@ -52,25 +52,27 @@ mod rekey;
 mod relief;
 mod repair;
 mod replacement;
+pub(crate) mod rules;
 mod snapshots;
 mod survey;
 mod target;
 mod timers;
 
 pub use decision::Decision;
-pub(crate) use decision::Step;
-pub(crate) use rebuilds::RebuildSide;
+pub(crate) use decision::{Basis, Step};
+
 pub(crate) use survey::Action;
 pub use survey::Actions;
 pub(crate) use target::missing_host;
 
 use crate::compose::{new_id, new_key};
-use crate::copy_size::Arrivals;
+use crate::data::replication::{Links, Replication};
 use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
-use crate::node::PoolSpec;
-use crate::placement::{Placement, Service};
-use crate::replication::{Links, Replication};
-use crate::space::CommittedSpace;
+use crate::nodes::node::PoolSpec;
+use crate::nodes::pools::Placement;
+use crate::nodes::space::CommittedSpace;
+use crate::placement::Service;
+use crate::placement::copy_size::Arrivals;
 use crate::state::{Change, State};
 use basalt_clock::Random;
 use origins::PlannedCopies;
@@ -158,7 +160,7 @@ impl Scheduler {
     pub fn new(state: &State) -> Self {
         let mut scheduler = Self::default();
         scheduler.note_changes(state, &[Change::Cluster]);
-        state.nodes.keys().for_each(|node| scheduler.queue_unlisted(state, node));
+        state.nodes().keys().for_each(|node| scheduler.queue_unlisted(state, node));
         scheduler
     }
 
@@ -166,7 +168,9 @@ impl Scheduler {
     pub fn note_changes(&mut self, state: &State, changes: &[Change]) {
         for change in changes {
             match change {
-                Change::Cluster => self.routine.extend(state.volumes.keys().chain(state.snapshots.keys())),
+                Change::Cluster => {
+                    self.routine.extend(state.volumes().keys().chain(state.snapshots().keys()))
+                }
                 Change::Node(node) => {
                     self.routine.extend(state.ids_on(node));
                     self.queue_unlisted(state, node);
@@ -174,7 +178,7 @@ impl Scheduler {
                 }
                 Change::Volume(id) | Change::VolumeRemoved(id, _) => {
                     self.urgent.insert(*id);
-                    self.routine.extend(state.snapshots_of(*id).map(|snapshot| snapshot.id));
+                    self.routine.extend(state.data.snapshots_of(*id).map(|snapshot| snapshot.id));
                 }
                 Change::Snapshot(id) | Change::SnapshotRemoved(id, _) => {
                     self.routine.insert(*id);
@@ -201,7 +205,7 @@ impl Scheduler {
 
     /// Returns the nodes whose daemons are not responsive.
     pub fn silent_nodes(&self, state: &State) -> BTreeSet<NodeName> {
-        state.nodes.keys().filter(|node| !self.responsive.contains(*node)).cloned().collect()
+        state.nodes().keys().filter(|node| !self.responsive.contains(*node)).cloned().collect()
     }
 
     /// Returns true if a review is due. `now` is the running time of this leader.
@@ -253,7 +257,7 @@ impl Scheduler {
         let known = self.lasting_pools.entry(name.clone()).or_default();
         if !pools().eq(known.iter().map(|(pool, spec)| (pool, spec))) {
             *known = pools().map(|(pool, spec)| (pool.clone(), spec.clone())).collect();
-            self.routine.extend(state.volumes.values().filter(|it| it.awaits_nodes()).map(|it| it.id));
+            self.routine.extend(state.volumes().values().filter(|it| it.awaits_nodes()).map(|it| it.id));
         }
     }
 
@@ -298,17 +302,18 @@ impl Scheduler {
         }
         notes.timers.begin(now);
         let unlisted = self.adopt_unlisted(state, id, random);
-        let steps = match state.replication(id) {
+        let steps = match state.data.replication(id) {
             _ if !unlisted.is_empty() => unlisted,
-            _ if let Some(count) = state.volumes.get(&id).and_then(|it| state.raised_replicas(it)) => {
+            _ if let Some(count) = state.volumes().get(&id).and_then(|it| state.raised_replicas(it)) => {
                 vec![Step::Raise { count }]
             }
             None => start_replication(state, id, &mut notes.timers, random).into_iter().collect(),
             Some(replication) => {
                 let (responsive, notes) = (&self.responsive, &mut notes);
-                let iscsi = state.volumes.get(&id).is_some_and(|volume| volume.spec.iscsi);
-                let size = state.volumes.get(&id).map_or(replication.served_size, |volume| volume.size);
-                let count = state.volumes.get(&id).map_or(replication.internal.copies, |it| it.spec.replicas);
+                let iscsi = state.volumes().get(&id).is_some_and(|volume| volume.spec.iscsi);
+                let size = state.volumes().get(&id).map_or(replication.served_size, |volume| volume.size);
+                let count =
+                    state.volumes().get(&id).map_or(replication.internal.copies, |it| it.spec.replicas);
                 let service =
                     Service { block_size: replication.block_size, size, iscsi, is_single: count <= 1 };
                 let mut review = Review {
@@ -322,7 +327,7 @@ impl Scheduler {
                     random,
                     steps: Vec::new(),
                 };
-                match (state.volumes.get(&id), state.snapshots.get(&id)) {
+                match (state.volumes().get(&id), state.snapshots().get(&id)) {
                     (Some(volume), _) => review.volume(volume),
                     (None, Some(snapshot)) => review.snapshot(snapshot),
                     (None, None) => {}
@@ -348,18 +353,19 @@ fn start_replication(
     timers: &mut Timers,
     random: &mut dyn Random,
 ) -> Option<Step> {
-    if let Some(volume) = state.volumes.get(&id) {
-        if state.needs_mirror(volume) && state.snapshots_to_take(volume).next().is_some() {
+    if let Some(volume) = state.volumes().get(&id) {
+        if state.needs_mirror(volume) && state.data.snapshots_to_take(volume).next().is_some() {
             timers.wake_in(RECHECK_DELAY);
         }
         return state.may_replicate(volume).then(|| Step::Replicate(Links::fresh(new_key(random))));
     }
     let snapshot =
-        state.snapshots.get(&id).filter(|snapshot| snapshot.taken_at.is_some() && !snapshot.is_going())?;
-    if !state.volumes.contains_key(&snapshot.source) {
-        let moves = state.is_drained(&snapshot.placement) && state.block_size(&snapshot.placement).is_some();
+        state.snapshots().get(&id).filter(|snapshot| snapshot.taken_at.is_some() && !snapshot.is_going())?;
+    if !state.volumes().contains_key(&snapshot.source) {
+        let moves = state.nodes.is_drained(&snapshot.placement)
+            && state.nodes.block_size(&snapshot.placement).is_some();
         return moves.then(|| Step::Replicate(Links::fresh(new_key(random))));
     }
-    let source = state.replication(snapshot.source).filter(|source| source.block_size.is_some())?;
+    let source = state.data.replication(snapshot.source).filter(|source| source.block_size.is_some())?;
     Some(Step::Replicate(source.internal.links))
 }

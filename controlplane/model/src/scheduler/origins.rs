@@ -4,15 +4,11 @@
 
 use super::{Review, Step};
 use crate::compose::new_key;
-use crate::copy_size::CopySize;
+use crate::data::snapshot::Snapshot;
 use crate::ids::{Bytes, VolumeId};
-use crate::placement::Placement;
-use crate::replication::Replica;
-use crate::snapshot::Snapshot;
-use crate::space;
-use crate::state::State;
-use crate::volume::VolumeHealth;
-use basalt_desired::ReplicaRole;
+use crate::nodes::pools::Placement;
+use crate::nodes::space;
+use crate::placement::copy_size::CopySize;
 use basalt_ids::ReplicaId;
 use std::collections::BTreeSet;
 
@@ -35,19 +31,6 @@ pub(super) fn size_in(
         origin.placements().any(|at| at == pool) || planned_copies.contains(&(origin.id, pool.clone()))
     };
     origin.filter(is_there).map_or(size, |origin| size.beside(origin))
-}
-
-impl State {
-    /// Returns true if the rebuild of a clone's new replica should wait until the origin has arrived in its
-    /// pool. Started earlier, the rebuild would copy all data.
-    pub(super) fn awaits_origin(&self, clone: VolumeId, replica: &Replica) -> bool {
-        let copy =
-            self.origin_of(clone).and_then(|origin| origin.replication.as_ref()?.at(&replica.placement));
-        replica.in_sync_until.is_none()
-            && copy.is_some_and(|copy| {
-                copy.role == ReplicaRole::Rebuilding && copy.health == VolumeHealth::Creating
-            })
-    }
 }
 
 impl<'a> Review<'a> {

@@ -2,13 +2,14 @@
 
 use super::timers::Condition;
 use super::{Decision, Review, Step};
+use crate::data::index::RebuildSide;
+use crate::data::replication::Replica;
+use crate::data::sufficiency::Need;
+use crate::data::volume::Volume;
 use crate::ids::{NodeName, Revision, VolumeId};
-use crate::placement::Demand;
-use crate::replication::Replica;
-use crate::space;
+use crate::nodes::pools::Demand;
+use crate::nodes::space;
 use crate::state::State;
-use crate::sufficiency::Need;
-use crate::volume::Volume;
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,15 +19,6 @@ use std::time::Duration;
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Further slots of each node, for replicas that have missed nothing. Their rebuilds move no data.
 const REJOIN_SLOTS: u32 = 256;
-
-/// Side of a rebuild. Each node has separate slots for each side.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum RebuildSide {
-    /// The node runs the mirror that the rebuild reads from.
-    Source,
-    /// The node holds the replica that is rebuilt.
-    Destination,
-}
 
 /// Entry of the rebuild queue. The derived ordering of the fields is the order of admission.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +49,7 @@ pub(super) fn admit<'a>(state: &'a State, queue: &'a BTreeSet<Rebuild>) -> impl 
             return None;
         }
         // The state may have changed since the entry was queued.
-        let replication = state.replication(rebuild.id)?;
+        let replication = state.data.replication(rebuild.id)?;
         replication.get(rebuild.replica).filter(|replica| replica.role == ReplicaRole::OutOfSync)?;
         let source =
             rebuild.sides.iter().find(|(side, _)| *side == RebuildSide::Source).map(|(_, node)| node);
@@ -75,8 +67,8 @@ pub(super) fn admit<'a>(state: &'a State, queue: &'a BTreeSet<Rebuild>) -> impl 
 
 /// Returns the number of free rebuild slots of a node on one side.
 fn free_slots(state: &State, side: &(RebuildSide, NodeName), extra: u32) -> u32 {
-    (state.repair.rebuilds_per_node + extra + state.moves_on(side))
-        .saturating_sub(state.index.rebuilds.get(side).copied().unwrap_or_default())
+    (state.repair_policy().rebuilds_per_node + extra + state.moves_on(side))
+        .saturating_sub(state.data.rebuilds_on(side))
 }
 
 impl Review<'_> {
@@ -144,7 +136,7 @@ impl Review<'_> {
     /// Returns true if a replica's pool can take the data of a rebuild.
     pub(super) fn has_room(&self, replica: &Replica, demand: Demand) -> bool {
         let pool = self.state.nodes.get(replica.node()).and_then(|node| node.pool(&replica.placement.pool));
-        !self.state.is_clearing(&replica.placement)
+        !self.state.nodes.is_clearing(&replica.placement)
             && self.has_writable_pool(replica)
             && !(demand.thin && pool.is_some_and(space::stops_rebuilds))
     }

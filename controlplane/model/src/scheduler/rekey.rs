@@ -9,9 +9,9 @@
 
 use super::{Decision, Review, Step};
 use crate::compose::new_key;
+use crate::data::replication::{Replica, Replication};
 use crate::ids::{NodeName, VolumeId};
-use crate::node::Problem;
-use crate::replication::{Replica, Replication};
+use crate::nodes::node::Problem;
 use crate::state::State;
 use basalt_clock::Random;
 use std::collections::BTreeSet;
@@ -67,7 +67,7 @@ impl Rekeys {
                 return true;
             }
             if replication.is_keyless() {
-                let is_known = |node: &NodeName| responsive.contains(node) || !state.is_live(node);
+                let is_known = |node: &NodeName| responsive.contains(node) || !state.nodes.is_live(node);
                 return !replication.is_target_stale()
                     && replication.members().map(Replica::node).all(is_known);
             }
@@ -93,12 +93,12 @@ impl Review<'_> {
 }
 
 fn to_rekey(state: &State, id: VolumeId) -> Option<&Replication> {
-    state.replication(id).filter(|replication| replication.needs_link_key())
+    state.data.replication(id).filter(|replication| replication.needs_link_key())
 }
 
 /// Returns true if the mirror serves with a stable set, and all in-sync replicas would hear of a new key.
 fn is_calm(state: &State, id: VolumeId, replication: &Replication, responsive: &BTreeSet<NodeName>) -> bool {
-    let Some(epoch) = state.volumes.get(&id).map(|volume| volume.epoch) else { return false };
+    let Some(epoch) = state.volumes().get(&id).map(|volume| volume.epoch) else { return false };
     let is_available = |member: &Replica| member.is_online() && responsive.contains(member.node());
     replication.serves(epoch) && replication.is_set_stable(epoch) && replication.members().all(is_available)
 }

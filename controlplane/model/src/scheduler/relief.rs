@@ -7,64 +7,36 @@
 use super::Review;
 use super::repair::Goal;
 use super::timers::Condition;
+use crate::data::replication::Replica;
+use crate::data::volume::Volume;
 use crate::ids::{Bytes, NodeName, PoolName};
-use crate::node::Problem;
-use crate::placement::{Placement, Spread};
-use crate::replication::Replica;
-use crate::space;
+use crate::nodes::node::Problem;
+use crate::nodes::pools::Placement;
+use crate::nodes::space;
+use crate::placement::Spread;
 use crate::state::State;
-use crate::volume::Volume;
 use basalt_clock::mark;
 use basalt_ids::ReplicaId;
 use std::time::Duration;
 
-/// Low watermark: moves out of a pool stop at this usage. They start above [`space::NEAR_FULL`].
-const LOW_WATERMARK_PERCENT: u64 = 80;
 /// Highest usage of the destination of a move. The gap to [`LOW_WATERMARK_PERCENT`] keeps replicas from
 /// moving back and forth.
 const DESTINATION_PERCENT_MAX: u64 = 75;
 /// Time for which a pool must be nearly full before a move starts. Nodes measure their pools every 15 s.
 const MOVE_DELAY: Duration = Duration::from_secs(20);
 
-impl State {
-    /// Returns true if a pool with thin volumes is above the low watermark, so that replicas elsewhere are
-    /// preferred.
-    pub(super) fn is_under_pressure(&self, placement: &Placement) -> bool {
-        self.stays_under_pressure(placement, Bytes(0))
-    }
-
-    fn stays_under_pressure(&self, placement: &Placement, freed: Bytes) -> bool {
-        let pool = self.nodes.get(&placement.node).and_then(|node| node.pool(&placement.pool));
-        !self.claim(placement).promised.is_zero()
-            && pool.is_some_and(|pool| {
-                space::exceeds(
-                    Bytes(pool.used.0.saturating_sub(freed.0)),
-                    pool.capacity,
-                    LOW_WATERMARK_PERCENT,
-                )
-            })
-    }
-
-    /// Returns the data that moves under way may free in a pool: that of its volumes with a surplus replica.
-    fn departures(&self, placement: &Placement) -> Bytes {
-        let moves = |volume: &&Volume| {
-            volume.placements().count() > volume.spec.replicas.into()
-                && volume.placements().any(|at| at == placement)
-        };
-        let data = self.volumes_on(&placement.node).filter(moves).map(|volume| freed_by_removal(volume).0);
-        Bytes(data.fold(0, u64::saturating_add))
-    }
-}
-
 impl<'a> Review<'a> {
     /// Returns a retained in-sync replica in a nearly full pool. A volume with one replica is never moved,
     /// because its hosts may know only one path.
     pub(super) fn replica_to_move(&self, goal: &Goal<'_>, retained: &[ReplicaId]) -> Option<&'a Replica> {
         let state = self.state;
-        state.volumes.get(&self.id).filter(|volume| goal.count > 1 && !freed_by_removal(volume).is_zero())?;
+        state
+            .volumes()
+            .get(&self.id)
+            .filter(|volume| goal.count > 1 && !freed_by_removal(volume).is_zero())?;
         self.replication.members().find(|member| {
             retained.contains(&member.id)
-                && state.is_under_pressure(&member.placement)
+                && state.pools().is_under_pressure(&member.placement)
                 && state.room(&member.placement).is_some_and(|room| room.near_full)
         })
     }
@@ -73,8 +45,8 @@ impl<'a> Review<'a> {
     /// if no pool has room.
     pub(super) fn relieve(&mut self, goal: &Goal<'_>, retained: &[ReplicaId], to_move: &Replica) {
         let (state, replication, from) = (self.state, self.replication, &to_move.placement);
-        let leaving = *self.batch.departures.entry(from.clone()).or_insert_with(|| state.departures(from));
-        if !self.is_fully_redundant(goal, retained) || !state.stays_under_pressure(from, leaving) {
+        let leaving = *self.batch.departures.entry(from.clone()).or_insert_with(|| departures(state, from));
+        if !self.is_fully_redundant(goal, retained) || !state.pools().stays_under_pressure(from, leaving) {
             self.notes.timers.wake_in(MOVE_DELAY);
             return self.report_misplaced(None);
         }
@@ -82,13 +54,14 @@ impl<'a> Review<'a> {
             return;
         }
         let others = replication.replicas.iter().filter(|other| other.id != to_move.id);
-        let spread = Spread::of(state, goal.spread_label, others.map(|other| &other.placement));
+        let spread = Spread::of(&state.nodes, goal.spread_label, others.map(|other| &other.placement));
         // Ranking prefers one replica per zone, so a move that loses a zone would be undone.
-        let keeps_zones = |to: &Placement| spread.is_new(state, to) || !spread.is_new(state, from);
+        let keeps_zones =
+            |to: &Placement| spread.is_new(&state.nodes, to) || !spread.is_new(&state.nodes, from);
         let (has_headroom, service) = (self.headroom_test(goal), self.service);
         let fits = |node: &NodeName, pool: &PoolName| {
             let to = Placement { node: node.clone(), pool: pool.clone() };
-            keeps_zones(&to) && service.is_offered_by(state, node) && has_headroom(&to)
+            keeps_zones(&to) && service.is_offered_by(&state.nodes, node) && has_headroom(&to)
         };
         let Ok(to) = self.search(goal, &spread, fits) else {
             self.search_failed();
@@ -100,7 +73,7 @@ impl<'a> Review<'a> {
             return self.report_misplaced(Some(Problem::new("PoolNearFull", message)));
         };
         mark!("failover-pool-relieved");
-        let freed = state.volumes.get(&self.id).map(freed_by_removal).unwrap_or_default();
+        let freed = state.volumes().get(&self.id).map(freed_by_removal).unwrap_or_default();
         self.batch.departures.insert(from.clone(), Bytes(leaving.0.saturating_add(freed.0)));
         self.add_with_data(to, goal);
     }
@@ -109,9 +82,9 @@ impl<'a> Review<'a> {
     /// replica.
     pub(super) fn headroom_test(&mut self, goal: &Goal<'_>) -> impl Fn(&Placement) -> bool + use<'a> {
         let (state, needed, reserved) = (self.state, self.room_needed(goal), self.batch.reserved.clone());
-        let arrivals = self.batch.arrivals.get_or_insert_with(|| state.arrivals()).clone();
+        let arrivals = self.batch.arrivals.get_or_insert_with(|| state.pools().arrivals()).clone();
         move |to| {
-            state.room(to).filter(|_| !state.distrusts(to)).is_some_and(|mut room| {
+            state.room(to).filter(|_| !state.nodes.distrusts(to)).is_some_and(|mut room| {
                 room.claim.add(reserved.get(to).copied().unwrap_or_default());
                 room.expecting(arrivals.get(to).copied().unwrap_or_default())
                     .holds(needed, DESTINATION_PERCENT_MAX)
@@ -124,7 +97,7 @@ impl<'a> Review<'a> {
     fn room_needed(&self, goal: &Goal<'_>) -> Bytes {
         if goal.demand.thin {
             let origin = self.origin().map_or(0, |origin| origin.thin_data().max(origin.footprint).0);
-            Bytes(self.state.copy_size(self.id).most.0.saturating_add(origin))
+            Bytes(self.state.pools().copy_size(self.id).most.0.saturating_add(origin))
         } else {
             self.demand_with_snapshots(goal).size
         }
@@ -134,4 +107,14 @@ impl<'a> Review<'a> {
 /// Returns the space that removing a replica of this volume is expected to free.
 fn freed_by_removal(volume: &Volume) -> Bytes {
     volume.footprint.max(volume.thin_data())
+}
+
+/// Returns the data that moves under way may free in a pool: that of its volumes with a surplus replica.
+fn departures(state: &State, placement: &Placement) -> Bytes {
+    let moves = |volume: &&Volume| {
+        volume.placements().count() > volume.spec.replicas.into()
+            && volume.placements().any(|at| at == placement)
+    };
+    let data = state.volumes_on(&placement.node).filter(moves).map(|volume| freed_by_removal(volume).0);
+    Bytes(data.fold(0, u64::saturating_add))
 }

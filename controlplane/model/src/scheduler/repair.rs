@@ -6,13 +6,14 @@ use super::target::missing_host;
 use super::timers::{Condition, back_off};
 use super::{RECHECK_DELAY, Review, Step};
 use crate::compose::new_id;
+use crate::data::replication::{Replica, ReplicaPolicy, Stage};
+use crate::data::snapshot::Snapshot;
+use crate::data::sufficiency::Need;
+use crate::data::volume::{Lifecycle, Volume, VolumeHealth};
 use crate::ids::{Bytes, Epoch, NodeName, PoolName, RunningTime};
-use crate::node::Problem;
-use crate::placement::{Demand, NoFit, Placement, Request, Selector, Spread};
-use crate::replication::{Replica, ReplicaPolicy, Stage};
-use crate::snapshot::Snapshot;
-use crate::sufficiency::Need;
-use crate::volume::{Lifecycle, Volume, VolumeHealth};
+use crate::nodes::node::Problem;
+use crate::nodes::pools::{Demand, NoFit, Placement, Selector};
+use crate::placement::{Request, Spread};
 use basalt_clock::planted;
 use basalt_desired::{IntegrityReport, ReplicaRole};
 use basalt_ids::ReplicaId;
@@ -40,7 +41,7 @@ pub(super) struct Goal<'a> {
 impl Review<'_> {
     pub(super) fn volume(&mut self, volume: &Volume) {
         let replication = self.replication;
-        if self.state.awaits_key(volume) {
+        if self.state.keys.awaits_key(volume) {
             return;
         }
         self.report_doubt(volume);
@@ -53,10 +54,10 @@ impl Review<'_> {
             demand: volume.demand(),
             selector: &volume.spec.selector,
             spread_label: policy.spread_label.as_deref(),
-            replace_after: policy.replace_after.unwrap_or(self.state.repair.replace_after),
+            replace_after: policy.replace_after.unwrap_or(self.state.repair_policy().replace_after),
             copies_data: (volume.restored_from.is_some() && !volume.provisioned)
                 || self.state.origin_of(volume.id).is_some()
-                || self.state.snapshots_of(volume.id).next().is_some(),
+                || self.state.data.snapshots_of(volume.id).next().is_some(),
         };
         if replication.is_keyless() {
             return self.prepare_first_key();
@@ -93,7 +94,7 @@ impl Review<'_> {
         // A volume that has just become replicated gets no new replica until its snapshots are replicated
         // too.
         let single = |snapshot: &Snapshot| snapshot.replication.is_none() && !snapshot.is_going();
-        if has_source && self.state.snapshots_of(volume.id).any(single) {
+        if has_source && self.state.data.snapshots_of(volume.id).any(single) {
             self.notes.timers.wake_in(RECHECK_DELAY);
         } else if has_source {
             self.retire(volume.epoch, &goal, &retained);
@@ -123,26 +124,26 @@ impl Review<'_> {
         let stays = |replica: &&Replica| {
             !self.is_overdue(replica, goal)
                 && !replica.is_lost()
-                && !state.is_drained(&replica.placement)
-                && (goal.count > 1 || !state.bars_single_replicas(&replica.placement))
+                && !state.nodes.is_drained(&replica.placement)
+                && (goal.count > 1 || !state.nodes.bars_single_replicas(&replica.placement))
         };
         let mut ranked: Vec<&Replica> = replication.replicas.iter().filter(stays).collect();
         // A move outlasts an absence of its destination, until that is overdue. The old replica stays in sync
         // meanwhile, because the retained ones do not give full redundancy. A destination that is online
         // would give it, and so must be healthy.
         let moving = (state.moving_replicas(self.id))
-            .filter(|(_, new)| new.role != ReplicaRole::Leaving && !state.distrusts(&new.placement));
+            .filter(|(_, new)| new.role != ReplicaRole::Leaving && !state.nodes.distrusts(&new.placement));
         let (old, new) = moving.map(|(old, new)| (old.id, new.id)).unzip();
         ranked.sort_by_key(|replica| {
             let is_unhealthy = matches!(replica.health, VolumeHealth::Unavailable { .. })
                 || state.counts_as_down(replica.node())
-                || (goal.count == 1 && state.refuses_single_replicas(&replica.placement))
+                || (goal.count == 1 && state.nodes.refuses_single_replicas(&replica.placement))
                 || !self.has_writable_pool(replica);
             let standby = Some(replica.id) != replication.target;
             (
                 is_unhealthy && (Some(replica.id) != new || replica.is_online()),
                 Some(replica.id) == old,
-                (goal.count > 1 && state.is_under_pressure(&replica.placement))
+                (goal.count > 1 && state.pools().is_under_pressure(&replica.placement))
                     .then(|| state.room(&replica.placement).is_some_and(|room| room.near_full)),
                 !self.is_local(replica),
                 !replica.role.is_member(),
@@ -154,7 +155,7 @@ impl Review<'_> {
         let mut zones = BTreeSet::new();
         let (first, others): (Vec<&Replica>, Vec<_>) = ranked
             .into_iter()
-            .partition(|replica| zones.insert(state.zone(&replica.placement, goal.spread_label)));
+            .partition(|replica| zones.insert(state.nodes.zone(&replica.placement, goal.spread_label)));
         first.into_iter().chain(others).take(goal.count).map(|replica| replica.id).collect()
     }
 
@@ -189,7 +190,7 @@ impl Review<'_> {
     /// not wait for redundancy, which frees its node for a new one.
     fn retire(&mut self, epoch: Epoch, goal: &Goal<'_>, retained: &[ReplicaId]) {
         let replication = self.replication;
-        let is_early = match self.state.running_move(self.id) {
+        let is_early = match self.state.policies.running_move(self.id) {
             Some(_) if planted!("failover-move-drops-source-early") => true,
             _ => planted!("failover-copy-deleted-early"),
         };
@@ -235,10 +236,11 @@ impl Review<'_> {
     pub(super) fn place(&mut self, goal: &Goal<'_>, retained: &[ReplicaId], other: Option<Problem>) {
         let (state, replication) = (self.state, self.replication);
         let mut kept = replication.replicas.iter().filter(|replica| retained.contains(&replica.id));
-        let spread = Spread::of(state, goal.spread_label, kept.clone().map(|replica| &replica.placement));
+        let spread =
+            Spread::of(&state.nodes, goal.spread_label, kept.clone().map(|replica| &replica.placement));
         // The default zone label applies only if all retained pools have it.
-        let zoned =
-            goal.spread_label.is_some() || kept.all(|replica| state.zone(&replica.placement, None).is_some());
+        let zoned = goal.spread_label.is_some()
+            || kept.all(|replica| state.nodes.zone(&replica.placement, None).is_some());
         let label = goal.spread_label.unwrap_or(ReplicaPolicy::ZONE_LABEL);
         let missing = retained.len() < goal.count;
         let shared = zoned && spread.zones() < retained.len();
@@ -264,7 +266,7 @@ impl Review<'_> {
         let (service, found) = (self.service, self.search(goal, &spread, |_, _| true));
         // A replica in a new zone is no improvement if its node lacks the listeners that the hosts need.
         let is_improvement =
-            |to: &Placement| spread.is_new(state, to) && service.is_offered_by(state, &to.node);
+            |to: &Placement| spread.is_new(&state.nodes, to) && service.is_offered_by(&state.nodes, &to.node);
         let problem = match found {
             Ok(placement) if missing || is_improvement(&placement) => {
                 return self.add_with_data(placement, goal);
@@ -291,41 +293,46 @@ impl Review<'_> {
         open: impl Fn(&NodeName, &PoolName) -> bool,
     ) -> Result<Placement, NoFit> {
         let (state, id) = (self.state, self.id);
-        let (size, origin, planned_copies) = (state.copy_size(id), self.origin(), &self.batch.planned_copies);
+        let (size, origin, planned_copies) =
+            (state.pools().copy_size(id), self.origin(), &self.batch.planned_copies);
         let request = Request {
             selector: &Selector { node: None, ..goal.selector.clone() },
             demand: self.demand_with_snapshots(goal),
-            claimed: &|pool| state.claimed_by_snapshots(id, pool),
+            claimed: &|pool| state.data.claimed_by_snapshots(id, pool),
             reserved: &self.batch.reserved,
-            arrivals: self.batch.arrivals.get_or_insert_with(|| state.arrivals()),
+            arrivals: self.batch.arrivals.get_or_insert_with(|| state.pools().arrivals()),
             spread,
             service: self.service,
             size: &|pool| size_in(size, origin, planned_copies, pool),
             displaces_bases: false,
         };
-        request.place(state, |node, pool| !state.has_copy(node, id) && open(node, pool))
+        request.place(state.pools(), |node, pool| !state.has_copy(node, id) && open(node, pool))
     }
 
     /// Returns the space demand of a new replica together with the snapshots that follow it.
     pub(super) fn demand_with_snapshots(&self, goal: &Goal<'_>) -> Demand {
-        let footprints = self.state.snapshots_of(self.id).map(|snapshot| snapshot.footprint.0);
+        let footprints = self.state.data.snapshots_of(self.id).map(|snapshot| snapshot.footprint.0);
         Demand { size: Bytes(footprints.fold(goal.demand.size.0, u64::saturating_add)), ..goal.demand }
     }
 
     /// Adds a replica in the pool that a search has found. Its data counts in the later searches of this
     /// batch.
     pub(super) fn add_with_data(&mut self, placement: Placement, goal: &Goal<'_>) {
-        let size =
-            size_in(self.state.copy_size(self.id), self.origin(), &self.batch.planned_copies, &placement);
+        let size = size_in(
+            self.state.pools().copy_size(self.id),
+            self.origin(),
+            &self.batch.planned_copies,
+            &placement,
+        );
         let (data, origin) = (size.least, self.copy_origin_to(&placement, size));
         self.batch
             .planned_copies
-            .extend(self.state.snapshots_of(self.id).map(|snapshot| (snapshot.id, placement.clone())));
+            .extend(self.state.data.snapshots_of(self.id).map(|snapshot| (snapshot.id, placement.clone())));
         if let Some(arrivals) = &mut self.batch.arrivals {
             let arriving = arrivals.entry(placement.clone()).or_default();
             arriving.0 = arriving.0.saturating_add(data.0);
         }
-        let claimed = self.state.claimed_by_snapshots(self.id, &placement);
+        let claimed = self.state.data.claimed_by_snapshots(self.id, &placement);
         self.add(placement, self.demand_with_snapshots(goal).without(claimed));
         self.steps.extend(origin);
     }
@@ -333,16 +340,16 @@ impl Review<'_> {
     /// Returns advice if a live node cannot take a replica because the tombstone of its previous one is stuck
     /// on an abandoned pool.
     pub(super) fn blocked_node_advice(&self) -> Option<String> {
-        self.state.dropped.iter().find_map(|(name, dropped)| {
-            let pool = &dropped.get(&self.id)?.tombstone.pool;
-            let is_blocked = self.state.is_live(name) && self.state.nodes.get(name)?.is_lost(pool);
+        self.state.dropped.of(self.id).find_map(|(name, dropped)| {
+            let pool = &dropped.tombstone.pool;
+            let is_blocked = self.state.nodes.is_live(name) && self.state.nodes.get(name)?.is_lost(pool);
             is_blocked.then(|| format!("; take the abandoned pool {pool} out of spec.pools of node {name}"))
         })
     }
 
     /// Returns the number of zones in the cluster.
     fn zones(&mut self, label: &str) -> usize {
-        let pools = self.state.nodes.values().flat_map(|node| node.spec.pools.values());
+        let pools = self.state.nodes().values().flat_map(|node| node.spec.pools.values());
         let count = || pools.map(|pool| pool.labels.get(label)).collect::<BTreeSet<_>>().len();
         *self.batch.zones.entry(label.to_owned()).or_insert_with(count)
     }
@@ -377,7 +384,7 @@ impl Review<'_> {
             .reserved
             .entry(placement.clone())
             .or_default()
-            .add(self.state.claim_of(&placement, demand));
+            .add(self.state.pools().claim_of(&placement, demand));
         self.steps.push(Step::Add { placement });
     }
 
@@ -388,7 +395,7 @@ impl Review<'_> {
     /// one while the volume has bad blocks: a disk may yet give a block that was not copied.
     pub(super) fn remove(&mut self, is_surplus: impl Fn(&Replica) -> bool) {
         let (state, id, replicas) = (self.state, self.id, &self.replication.replicas);
-        let is_volume = state.volumes.contains_key(&id);
+        let is_volume = state.volumes().contains_key(&id);
         let is_bad = |replica: &Replica| replica.view(None).integrity().is_some_and(|it| it.bad > 0);
         let saves = is_volume && replicas.iter().any(is_bad) && !planted!("mixed-damaged-source-deleted");
         for replica in replicas.iter().filter(|it| is_surplus(it) && state.may_remove(id, it.id)) {

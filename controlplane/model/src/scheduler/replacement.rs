@@ -7,16 +7,16 @@
 
 use super::Review;
 use super::survey::Action;
-use crate::dataset::DatasetRef;
-use crate::disks::ReplacementStage;
-use crate::node::Node;
-use crate::placement::Placement;
-use crate::replication::Replica;
-use crate::snapshot::Snapshot;
+use crate::data::dataset::DatasetRef;
+use crate::data::replication::Replica;
+use crate::data::snapshot::Snapshot;
+use crate::data::sufficiency::Need;
+use crate::data::volume::Volume;
+use crate::nodes::disks::ReplacementStage;
+use crate::nodes::node::Node;
+use crate::nodes::pools::Placement;
 use crate::state::State;
-use crate::sufficiency::Need;
 use crate::trash::Trashed;
-use crate::volume::Volume;
 use basalt_desired::ReplicaRole;
 
 /// Most volumes and snapshots that a blocked replacement names.
@@ -26,7 +26,7 @@ impl State {
     /// Returns the next stage of each replacement that has one.
     pub(super) fn survey_replacements(&self) -> Vec<Action> {
         let mut actions = Vec::new();
-        for node in self.nodes.values().filter(|node| node.liveness.is_live()) {
+        for node in self.nodes().values().filter(|node| node.liveness.is_live()) {
             for (pool, replacement) in &node.replacements {
                 let pool = Placement { node: node.name.clone(), pool: pool.clone() };
                 let stage = self.next_stage(node, &pool, &replacement.stage);
@@ -53,9 +53,9 @@ impl State {
             return Some(ReplacementStage::Creating);
         }
         let is_sole = |it: &DatasetRef<'_>| {
-            !it.replicas.suffices(Need::Serve, |other| other != at && self.stays(other))
+            !it.replicas.suffices(Need::Serve, |other| other != at && self.nodes.stays(other))
         };
-        let sole = self.datasets_in(at).filter(is_sole).chain(self.unlisted_in(at));
+        let sole = self.data.datasets_in(at).filter(is_sole).chain(self.unlisted_in(at));
         let mut names: Vec<_> = sole
             .map(DatasetRef::title)
             .chain(self.sole_trash_in(at).map(|name| format!("{name} in the trash")))
@@ -76,7 +76,7 @@ impl State {
     /// Returns true if a pool has a replica of a volume or snapshot that is not deleted, or the only copy of
     /// a trash entry.
     pub(crate) fn holds_data(&self, pool: &Placement) -> bool {
-        self.datasets_in(pool).chain(self.unlisted_in(pool)).next().is_some()
+        self.data.datasets_in(pool).chain(self.unlisted_in(pool)).next().is_some()
             || self.sole_trash_in(pool).next().is_some()
     }
 
@@ -85,42 +85,23 @@ impl State {
         let found = self.nodes.get(&pool.node).into_iter().flat_map(|node| &node.observed.unlisted);
         found
             .filter(|(_, replica)| replica.pool == pool.pool.as_str())
-            .filter_map(|(id, _)| self.volumes.get(id).map(Volume::dataset))
+            .filter_map(|(id, _)| self.volumes().get(id).map(Volume::dataset))
     }
 
     /// Returns the names of the trash entries that only a pool holds, and of the replicas that are on their
     /// way to its trash. A pool that was declared lost has none.
     fn sole_trash_in(&self, pool: &Placement) -> impl Iterator<Item = &str> {
-        let is_elsewhere = move |at: &Placement| at != pool && self.stays(at) && self.is_in_service(at);
+        let is_elsewhere =
+            move |at: &Placement| at != pool && self.nodes.stays(at) && self.nodes.is_in_service(at);
         let is_sole = move |entry: &&Trashed| {
             entry.purge.is_none()
                 && entry.placement_on(&pool.node) == pool
                 && !entry.replicas().suffices(Need::Keep, is_elsewhere)
         };
-        let dropped = self.dropped.get(&pool.node).into_iter().flat_map(|all| all.values());
-        let saved =
-            dropped.filter_map(|copy| copy.saved_as.as_deref()).filter(move |one| one.placement == *pool);
+        let saved = self.dropped.saved_on(&pool.node).filter(move |one| one.placement == *pool);
         let is_lost = self.nodes.get(&pool.node).is_none_or(|node| node.is_lost(&pool.pool));
         let entries = self.trash.on(&pool.node).filter(is_sole).map(Trashed::name);
         entries.chain(saved.map(|one| one.name.as_str())).filter(move |_| !is_lost)
-    }
-
-    fn datasets_in(&self, pool: &Placement) -> impl Iterator<Item = DatasetRef<'_>> {
-        self.datasets_on(&pool.node).filter(move |one| !one.is_going() && one.replicas.at(pool).is_some())
-    }
-
-    /// Returns true unless a pool is being emptied for the replacement of its disk.
-    fn stays(&self, pool: &Placement) -> bool {
-        self.replacement_of(pool).is_none_or(|stage| *stage == ReplacementStage::Named)
-    }
-
-    fn replacement_of(&self, pool: &Placement) -> Option<&ReplacementStage> {
-        Some(&self.nodes.get(&pool.node)?.replacements.get(&pool.pool)?.stage)
-    }
-
-    /// Returns true if the replicas of a pool are being removed for the replacement of its disk.
-    pub(super) fn is_clearing(&self, pool: &Placement) -> bool {
-        self.replacement_of(pool) == Some(&ReplacementStage::Clearing)
     }
 }
 
@@ -138,23 +119,25 @@ impl Review<'_> {
     /// works is given up only while all the others that are wanted are sound, and at least one.
     fn is_dispensable(&self, replica: &Replica, count: usize) -> bool {
         let state = self.state;
-        if !state.is_clearing(&replica.placement) {
+        if !state.nodes.is_clearing(&replica.placement) {
             return false;
         }
         let is_sound = |other: &Replica| {
             other.role == ReplicaRole::InSync
                 && other.failure.is_none()
-                && state.is_in_service(&other.placement)
+                && state.nodes.is_in_service(&other.placement)
                 && !state.counts_as_down(other.node())
-                && !state.distrusts(&other.placement)
+                && !state.nodes.distrusts(&other.placement)
         };
         let own = &replica.placement;
         let is_other = |other: &Replica| other.placement != *own && self.is_available(other);
         if !(replica.role.is_member() && replica.is_online()) {
-            return self.replication.suffices(Need::Serve, |it| is_other(it) && state.stays(&it.placement));
+            return self
+                .replication
+                .suffices(Need::Serve, |it| is_other(it) && state.nodes.stays(&it.placement));
         }
         // Of two pools that are being cleared, the first counts on the second. Else each would wait for ever.
-        let remains = |at: &Placement| state.stays(at) || at > own;
+        let remains = |at: &Placement| state.nodes.stays(at) || at > own;
         self.replication
             .suffices(Need::Spare(count), |it| is_other(it) && remains(&it.placement) && is_sound(it))
     }
@@ -163,7 +146,7 @@ impl Review<'_> {
     /// replica of its volume goes after that replica. Returns true if one is removed.
     pub(super) fn clear_snapshot(&mut self, snapshot: &Snapshot) -> bool {
         let (state, copies) = (self.state, self.replication);
-        let (source, count) = (state.replication(snapshot.source), copies.internal.copies.into());
+        let (source, count) = (state.data.replication(snapshot.source), copies.internal.copies.into());
         let goes = |copy: &&Replica| match source.map(|source| source.at(&copy.placement)) {
             Some(Some(_)) => false,
             // No further copy is on its way once all are complete.

@@ -4,27 +4,18 @@
 
 use super::repair::Goal;
 use super::{Review, Step};
-use crate::node::Problem;
-use crate::placement::{Placement, Selector};
-use crate::replication::{Replica, Replication};
-use crate::snapshot::Snapshot;
-use crate::state::State;
-use crate::sufficiency::Need;
-use crate::volume::Volume;
+use crate::data::replication::{Replica, Replication};
+use crate::data::snapshot::Snapshot;
+use crate::data::sufficiency::Need;
+use crate::data::volume::Volume;
+use crate::nodes::node::Problem;
+use crate::nodes::pools::{Placement, Selector};
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 use std::time::Duration;
 
 /// Polling interval while a restore, a clone or a repair blocks the removal of a replica.
 const RESTORE_POLL: Duration = Duration::from_secs(5);
-
-impl State {
-    /// Returns true if a snapshot follows its volume, and a copy is beside no replica of that or of a clone.
-    pub(super) fn is_interim(&self, snapshot: &Snapshot, copy: &Replica) -> bool {
-        self.replication(snapshot.source).is_some_and(|source| source.at(&copy.placement).is_none())
-            && !self.serves_clone(snapshot.id, copy)
-    }
-}
 
 impl Review<'_> {
     pub(super) fn snapshot(&mut self, snapshot: &Snapshot) {
@@ -41,7 +32,7 @@ impl Review<'_> {
         if !has_source && snapshot.taken_at.is_some() {
             return;
         }
-        match state.volumes.get(&snapshot.source).zip(state.replication(snapshot.source)) {
+        match state.volumes().get(&snapshot.source).zip(state.data.replication(snapshot.source)) {
             Some((volume, source)) => self.follow_volume(snapshot, volume, source),
             None => self.maintain_independently(snapshot),
         }
@@ -61,7 +52,7 @@ impl Review<'_> {
             demand: snapshot.demand(),
             selector: &volume.spec.selector,
             spread_label: volume.spec.replica_policy.spread_label.as_deref(),
-            replace_after: self.state.repair.replace_after,
+            replace_after: self.state.repair_policy().replace_after,
             copies_data: true,
         };
         let retained = if is_stalled { self.retained(&goal) } else { Vec::new() };
@@ -115,7 +106,7 @@ impl Review<'_> {
             demand: snapshot.demand(),
             selector: &Selector::default(),
             spread_label: None,
-            replace_after: self.state.repair.replace_after,
+            replace_after: self.state.repair_policy().replace_after,
             copies_data: true,
         };
         let retained = self.retained(&goal);
@@ -123,7 +114,7 @@ impl Review<'_> {
         let mut kept = self.kept_for_clones(|copy| !retained.contains(&copy.id));
         // A snapshot that was copied along with a clone is replicated even if its volume is not. Its replica
         // in that volume's pool stays.
-        let source = self.state.volumes.get(&snapshot.source);
+        let source = self.state.volumes().get(&snapshot.source);
         let beside_source = source.and_then(|source| self.replication.at(&source.placement));
         if source.is_some() {
             self.notes.timers.wake_in(RESTORE_POLL);

@@ -5,11 +5,12 @@
 
 use super::Scheduler;
 use super::evacuation::DiskWatch;
-use crate::balance::{Arriving, MoveKind, MoveReadiness, MoveStage, Rebalance};
-use crate::disks::{Evacuation, ReplacementStage};
+use crate::balance::{Arriving, MoveReadiness};
 use crate::ids::{NodeName, Revision};
-use crate::placement::Placement;
-use crate::space::CommittedSpace;
+use crate::nodes::disks::{Evacuation, ReplacementStage};
+use crate::nodes::pools::Placement;
+use crate::nodes::space::CommittedSpace;
+use crate::placement::balance::{MoveKind, MoveStage, Rebalance};
 use crate::state::State;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,7 +66,7 @@ impl Scheduler {
         self.survey.due = now + INTERVAL;
         let mut actions = self.survey.disks.survey(state, now);
         actions.extend(state.survey_replacements());
-        if let Some(rebalance) = state.balance.rebalance.as_ref().filter(|rebalance| !rebalance.has_ended()) {
+        if let Some(rebalance) = state.policies.rebalance().filter(|rebalance| !rebalance.has_ended()) {
             let arriving = Arriving::new(state, reserved());
             actions.extend(self.survey.advance_moves(state, rebalance, &self.responsive, now, arriving));
         }
@@ -84,7 +85,7 @@ impl Survey {
         now: Duration,
         mut arriving: Arriving,
     ) -> Vec<Action> {
-        let timeout = Duration::from_millis(state.repair.replace_after.0).max(BLOCKED_TIMEOUT_MIN);
+        let timeout = Duration::from_millis(state.repair_policy().replace_after.0).max(BLOCKED_TIMEOUT_MIN);
         let copies =
             rebalance.moves.iter().any(|(planned, stage)| planned.copies_data() && !stage.is_final());
         let slots = if copies { rebalance.parallel } else { TARGET_MOVES_MAX };
@@ -119,7 +120,7 @@ impl Survey {
             if begins(stage, &next) {
                 busy.insert(planned.volume);
                 if let (MoveKind::Replica { to, .. }, Some(volume)) =
-                    (&planned.kind, state.volumes.get(&planned.volume))
+                    (&planned.kind, state.volumes().get(&planned.volume))
                 {
                     arriving.add(state, volume, to);
                 }

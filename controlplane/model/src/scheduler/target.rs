@@ -15,10 +15,10 @@
 
 use super::timers::{Condition, back_off};
 use super::{Review, Step};
+use crate::data::replication::{Replica, Stage};
+use crate::data::volume::Volume;
 use crate::ids::Epoch;
-use crate::node::Problem;
-use crate::replication::{Drain, Replica, Stage};
-use crate::volume::Volume;
+use crate::nodes::node::{Drain, Problem};
 use basalt_clock::mark;
 use basalt_desired::{MirrorPhase, ReplicaRole};
 use basalt_ids::ReplicaId;
@@ -137,7 +137,7 @@ impl<'a> Review<'a> {
                 format!("node {node} was not heard and asked for no lease"),
             ));
         }
-        if !self.state.is_live(node) && !target.is_lost() {
+        if !self.state.nodes.is_live(node) && !target.is_lost() {
             let lost = self.notes.timers.lasted(Condition::Lost(epoch), NODE_LOST_TIMEOUT);
             return lost.then(|| {
                 Problem::new("NodeLost", format!("node {node} was not connected to the control plane"))
@@ -275,8 +275,8 @@ impl<'a> Review<'a> {
             (self.can_keep_target(member, retained) || relieves(member))
                 && (stops || missing_host(target, member).is_none())
         };
-        let cause = match self.state.sheds_targets(&target.placement) {
-            true if self.state.cordons.contains_key(node) => {
+        let cause = match self.state.nodes.sheds_targets(&target.placement) {
+            true if self.state.cordons().contains_key(node) => {
                 Problem::new("Drained", format!("node {node} was cordoned"))
             }
             true => Problem::new("Drained", format!("node {node} was drained")),
@@ -361,19 +361,19 @@ impl<'a> Review<'a> {
                 target.and_then(|target| missing_host(target, member)).is_some(),
                 self.state.counts_as_down(member.node()),
                 !self.can_keep_target(member, retained),
-                self.state.targets_on(member.node()) + gained,
+                self.state.data.targets_on(member.node()) + gained,
             )
         })
     }
 
     /// Returns true if a replica's node has the listeners that the volume's hosts need.
     pub(super) fn has_listeners(&self, replica: &Replica) -> bool {
-        self.service.is_offered_by(self.state, replica.node())
+        self.service.is_offered_by(&self.state.nodes, replica.node())
     }
 
     /// Returns true if the target could stay on this replica: it is retained, and is not being drained.
     pub(super) fn can_keep_target(&self, replica: &Replica, retained: &[ReplicaId]) -> bool {
-        retained.contains(&replica.id) && !self.state.sheds_targets(&replica.placement)
+        retained.contains(&replica.id) && !self.state.nodes.sheds_targets(&replica.placement)
     }
 }
 

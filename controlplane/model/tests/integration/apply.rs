@@ -565,7 +565,7 @@ fn near_full_nothing_thin_is_placed_and_thick_volumes_are_while_they_fit() {
     apply(&mut state, used(86));
     assert!(matches!(apply(&mut state, create_thin(1, 1)).result, Err(Refusal::PoolNearFull { .. })));
     let demand = Demand { size: Bytes(1 << 20), thin: true, checksums: false };
-    let no_fit = placement::place(&state, &Selector::default(), demand, &BTreeMap::new()).unwrap_err();
+    let no_fit = place(&state, &Selector::default(), demand, &BTreeMap::new()).unwrap_err();
     assert!(no_fit.to_string().contains("1 too full for thin volumes") && !no_fit.is_waiting(), "{no_fit}");
     assert!(apply(&mut state, create(1, 1, 1, 1, 12, false)).result.is_ok());
     apply(&mut state, used(85));
@@ -801,7 +801,7 @@ fn a_pool_that_is_another_one_is_not_used() {
         Err(Refusal::PoolNotUsable { .. })
     ));
     assert_eq!(state.desired(&node(1)).unwrap().pools[0].id, Some(PoolId::from_random(1)));
-    let fit = placement::place(
+    let fit = place(
         &state,
         &Selector::default(),
         Demand { size: Bytes(1), thin: false, checksums: false },
@@ -918,7 +918,7 @@ fn nothing_new_is_put_on_a_pool_that_runs_on_other_disks_than_are_named() {
     let seen = [("/d", DiskHealth::Faulted, Some("DiskNotInUse")), ("/c", DiskHealth::Online, None)];
     apply(&mut state, report_disks(PoolHealth::Online, Some("DiskNotNamed"), &seen));
     let demand = Demand { size: Bytes(1), thin: false, checksums: false };
-    let none = placement::place(&state, &Selector::default(), demand, &BTreeMap::new()).unwrap_err();
+    let none = place(&state, &Selector::default(), demand, &BTreeMap::new()).unwrap_err();
     assert!(none.other_disks == 1 && none.is_waiting(), "{none}");
     assert!(none.to_string().contains("1 running without some of their disks, or differing"), "{none}");
     for body in [create(2, 1, 1, 2, 1, false), snapshot(1, 1, 1, 3, false)] {
@@ -928,11 +928,11 @@ fn nothing_new_is_put_on_a_pool_that_runs_on_other_disks_than_are_named() {
     // Nor on one that runs without one of its own, named or not; what it serves is snapshotted all the same.
     let online = ("/d", DiskHealth::Online, None);
     apply(&mut state, report_disks(PoolHealth::Online, Some("DiskMissing"), &[online]));
-    let none = placement::place(&state, &Selector::default(), demand, &BTreeMap::new()).unwrap_err();
+    let none = place(&state, &Selector::default(), demand, &BTreeMap::new()).unwrap_err();
     assert!(none.other_disks == 1 && none.is_waiting(), "{none}");
     assert!(apply(&mut state, snapshot(1, 1, 1, 3, false)).result.is_ok());
     apply(&mut state, report_disks(PoolHealth::Online, None, &[online]));
-    assert!(placement::place(&state, &Selector::default(), demand, &BTreeMap::new()).is_ok());
+    assert!(place(&state, &Selector::default(), demand, &BTreeMap::new()).is_ok());
 }
 
 #[test]

@@ -72,7 +72,7 @@ from ..module_utils.kube_health import boot_obstacle
 BEGUN = "basalt.storage/ansible-maintenance"
 # Prefix of the StorageCluster's annotations that replace the budgets of nodes that autoscalers may remove.
 HOLD_PREFIX = "hold.basalt.storage/"
-# States of a replica that is in sync and in service (`is_usable` in controlplane/model/src/replica_view.rs).
+# States of a usable in-sync replica (`is_usable` in controlplane/model/src/data/replica_view.rs).
 USABLE = ("Online", "Leaving")
 # End of the path of a vfio-user socket (`suffix` in libs/desired/src/vhost.rs).
 VFIO_USER_SUFFIX = ".nvme"

@@ -1,0 +1,85 @@
+//! Composition of an import: the search for its pool (docs/internals/imports.md).
+
+use crate::command::Body;
+use crate::compose::{Composed, new_id};
+use crate::data::import::{ImportRequest, ImportSnapshot};
+use crate::data::snapshot::Snapshot;
+use crate::ids::{Bytes, NodeName, ObjectUid, SnapshotName};
+use crate::nodes::pools::{Demand, NoFit, Placement, Selector};
+use crate::nodes::space::CommittedSpace;
+use crate::placement::copy_size::CopySize;
+use crate::placement::{Request, Service, Spread};
+use crate::refusal::Refusal;
+use crate::state::State;
+use basalt_clock::Random;
+use std::collections::BTreeMap;
+
+/// Chooses the id and the pool of an import.
+pub(super) fn compose(
+    state: &State,
+    reserved: &BTreeMap<Placement, CommittedSpace>,
+    random: &mut dyn Random,
+    name: SnapshotName,
+    uid: Option<ObjectUid>,
+    mut request: ImportRequest,
+) -> Result<Composed, Refusal> {
+    state.fill_in_replicas(&mut request.spec, None);
+    let (placement, reserved) = match state.snapshot_named(&name) {
+        // `apply` decides whether this is the same request.
+        Some(present) => (present.placement.clone(), Vec::new()),
+        None => {
+            let base = state.check_import(&request)?;
+            let may_convert = Snapshot::is_internal_owner(uid.as_ref());
+            let placement =
+                place_import(state, reserved, &request, base, may_convert).map_err(Refusal::NoFit)?;
+            let claim = state.pools().claim_of(&placement, request.demand(base));
+            (placement.clone(), vec![(placement, claim)])
+        }
+    };
+    let import = ImportSnapshot { name, uid, id: new_id(random), placement, request };
+    Ok(Composed { body: Body::ImportSnapshot(import), reserved })
+}
+
+/// Tries the pools of the base, then the preferred node, then all that the selector allows.
+fn place_import(
+    state: &State,
+    reserved: &BTreeMap<Placement, CommittedSpace>,
+    request: &ImportRequest,
+    base: Option<&Snapshot>,
+    may_convert: bool,
+) -> Result<Placement, NoFit> {
+    let (spec, demand, arrivals) = (&request.spec, request.demand(base), state.pools().arrivals());
+    let service = Service {
+        block_size: Some(request.block_size),
+        size: demand.size,
+        iscsi: spec.iscsi,
+        is_single: spec.replicas == 1,
+    };
+    let search = |node: Option<&NodeName>, base: Option<&Snapshot>| {
+        let data = if base.is_some() { Bytes(0) } else { request.data.min(request.size) };
+        // A thick volume is a full copy, unless its node may convert the import into it.
+        let size = if demand.thin || may_convert { demand.size } else { Bytes(demand.size.0 + data.0) };
+        let search = Request {
+            selector: &Selector { node: node.cloned(), ..spec.selector.clone() },
+            demand: Demand { size, ..demand },
+            claimed: &|_| base.map(|base| base.reserved_for(demand)).unwrap_or_default(),
+            reserved,
+            arrivals: &arrivals,
+            spread: &Spread::default(),
+            service,
+            size: &|_| CopySize { least: data, most: data, shares: false },
+            displaces_bases: false,
+        };
+        search.place(state.pools(), |node, pool| {
+            base.is_none_or(|base| {
+                base.replicas().is_held_in(&Placement { node: node.clone(), pool: pool.clone() })
+            })
+        })
+    };
+    let pinned = spec.selector.node.as_ref();
+    if let Some(Ok(beside)) = base.map(|base| search(pinned, Some(base))) {
+        return Ok(beside);
+    }
+    let preferred = spec.selector.preferred.as_ref().filter(|node| service.is_offered_by(&state.nodes, node));
+    search(pinned.or(preferred), None).or_else(|_| search(pinned, None))
+}

@@ -1,0 +1,296 @@
+//! The room of placement: the cluster's policies, and the choice of the pool for a new volume or replica.
+
+pub(crate) mod balance;
+pub(crate) mod copy_size;
+
+use crate::data::Data;
+use crate::data::spec::VolumeSpec;
+use crate::data::volume::Volume;
+use crate::ids::{Bytes, NodeName, PoolName};
+use crate::nodes::Nodes;
+use crate::nodes::node::{Node, PoolObserved, PoolSpec};
+use crate::nodes::pools::{Demand, NoFit, Placement, Selector};
+use crate::nodes::space::{self, CommittedSpace, Room};
+use crate::placement::copy_size::{Arrivals, CopySize};
+use basalt_desired::PoolHealth;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Number of replicas in a pool, or of targets on a node, up to which only space counts. A few volumes differ
+/// too much for their number to measure load.
+pub(crate) const FEW_VOLUMES: u64 = 8;
+
+/// Zones that the replicas of a volume are in.
+#[derive(Default)]
+pub(crate) struct Spread<'a> {
+    label: Option<&'a str>,
+    taken: BTreeSet<Option<&'a String>>,
+}
+
+impl<'a> Spread<'a> {
+    pub(crate) fn of<'p>(
+        nodes: &'a Nodes,
+        label: Option<&'a str>,
+        replicas: impl IntoIterator<Item = &'p Placement>,
+    ) -> Self {
+        Self { label, taken: replicas.into_iter().map(|placement| nodes.zone(placement, label)).collect() }
+    }
+
+    pub(crate) fn zones(&self) -> usize {
+        self.taken.len()
+    }
+
+    /// Returns true if no replica is in the zone of this pool.
+    pub(crate) fn is_new(&self, nodes: &Nodes, placement: &Placement) -> bool {
+        !self.taken.contains(&nodes.zone(placement, self.label))
+    }
+}
+
+/// Properties of a volume that its hosts depend on.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Service {
+    /// Block size, once the volume has one.
+    pub(crate) block_size: Option<u32>,
+    pub(crate) size: Bytes,
+    /// Export by iSCSI.
+    pub(crate) iscsi: bool,
+    /// True if the data is to have only one replica.
+    pub(crate) is_single: bool,
+}
+
+impl Service {
+    /// Returns true if the node has the listeners that the volume's hosts need.
+    pub(crate) fn is_offered_by(self, nodes: &Nodes, node: &NodeName) -> bool {
+        !self.iscsi || nodes.get(node).is_some_and(Node::has_portal)
+    }
+}
+
+/// Request for the pool of one replica.
+pub(crate) struct Request<'a> {
+    pub(crate) selector: &'a Selector,
+    pub(crate) demand: Demand,
+    /// Part of the demand that a pool's claim includes already.
+    pub(crate) claimed: &'a dyn Fn(&Placement) -> Bytes,
+    /// Space that commands which are not applied yet will take.
+    pub(crate) reserved: &'a BTreeMap<Placement, CommittedSpace>,
+    pub(crate) arrivals: &'a Arrivals,
+    pub(crate) spread: &'a Spread<'a>,
+    pub(crate) service: Service,
+    /// Data that the replica would bring to a pool.
+    pub(crate) size: &'a dyn Fn(&Placement) -> CopySize,
+    /// True if idle bases of backups give way to the replica.
+    pub(crate) displaces_bases: bool,
+}
+
+/// Rank of a pool that fits. Earlier fields weigh more.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    offers_service: bool,
+    in_new_zone: bool,
+    /// True unless a disk of the pool is failing.
+    is_trusted: bool,
+    /// True if no base of a backup has to give way.
+    keeps_bases: bool,
+    /// True if the replica's data is sure to leave the pool below [`space::NEAR_FULL`].
+    stays_roomy: bool,
+    has_origin: bool,
+}
+
+/// Pool that fits.
+struct Fit {
+    placement: Placement,
+    rank: Rank,
+    free: Bytes,
+    /// Number of its replicas. For a single replica, which is its own target, the node's targets are added.
+    load: u64,
+}
+
+impl Request<'_> {
+    /// Chooses among the pools with the highest [`Rank`] that are `open` to another replica. Of those whose
+    /// room is comparable to the most, the least loaded wins, then the one with the most room, then the first
+    /// by name.
+    pub(crate) fn place(
+        &self,
+        pools: Pools<'_>,
+        open: impl Fn(&NodeName, &PoolName) -> bool,
+    ) -> Result<Placement, NoFit> {
+        self.place_on(pools, pools.nodes.all().values(), open)
+    }
+
+    /// Chooses as [`Self::place`] does, among the pools of some nodes.
+    pub(crate) fn place_on<'n>(
+        &self,
+        pools: Pools<'_>,
+        nodes: impl IntoIterator<Item = &'n Node>,
+        open: impl Fn(&NodeName, &PoolName) -> bool,
+    ) -> Result<Placement, NoFit> {
+        let mut refused = NoFit { demand: self.demand, ..NoFit::default() };
+        let mut fits = Vec::new();
+        for node in nodes {
+            for (pool, spec) in &node.spec.pools {
+                refused.pools += 1;
+                let online = node.pool(pool).filter(|pool| pool.health == PoolHealth::Online);
+                match online {
+                    _ if !self.selector.chooses(&node.name, pool, spec) => refused.not_selected += 1,
+                    _ if !open(&node.name, pool) => refused.occupied += 1,
+                    _ if self.service.is_single && node.refuses_single_replicas(pool) => {
+                        refused.write_back += 1
+                    }
+                    _ if node.spec.unschedulable || node.is_drained(pool) => refused.unschedulable += 1,
+                    _ if pools.nodes.cordons().contains_key(&node.name) => refused.cordoned += 1,
+                    _ if !node.liveness.is_live() => refused.not_live += 1,
+                    None => refused.not_online += 1,
+                    Some(seen) if seen.other_disks().or(seen.unfit()).is_some() => refused.other_disks += 1,
+                    Some(seen) if tears(seen.block_size, self.service.block_size) => {
+                        refused.small_blocks += 1
+                    }
+                    Some(seen) if self.service.size > seen.volume_size_max() => refused.small_units += 1,
+                    Some(seen) => {
+                        let placement = Placement { node: node.name.clone(), pool: pool.clone() };
+                        fits.extend(self.judge(pools, &placement, spec, seen, &mut refused));
+                    }
+                }
+            }
+        }
+        let Some((rank, most)) = fits.iter().map(|fit| (fit.rank, fit.free)).max() else {
+            return Err(refused);
+        };
+        let best = fits.into_iter().filter(|fit| fit.rank == rank && is_comparable(fit.free, most));
+        best.min_by_key(|fit| (fit.load, Reverse(fit.free))).map(|fit| fit.placement).ok_or(refused)
+    }
+
+    /// Ranks a pool that is in service, or counts why it has no room.
+    fn judge(
+        &self,
+        pools: Pools<'_>,
+        placement: &Placement,
+        spec: &PoolSpec,
+        observed: &PoolObserved,
+        refused: &mut NoFit,
+    ) -> Option<Fit> {
+        let (demand, size) = (self.demand.without((self.claimed)(placement)), (self.size)(placement));
+        let mut claim = pools.data.claim(placement);
+        claim.add(self.reserved.get(placement).copied().unwrap_or_default());
+        let arriving = self.arrivals.get(placement).copied().unwrap_or_default();
+        let room = Room::new(observed, spec.over_provisioning, claim);
+        let needed = demand.claim(observed.allocation_unit).map(CommittedSpace::total);
+        let keeps_bases = !self.displaces_bases || needed <= Some(demand.most(&room.expecting(arriving)));
+        let room = if keeps_bases { room } else { pools.data.room_without_bases(placement, observed, room) };
+        let room = room.expecting(arriving);
+        let free = demand.most(&room);
+        if demand.thin && room.near_full {
+            refused.near_full += 1;
+        } else if needed.is_none_or(|needed| needed > free) {
+            refused.too_small += 1;
+            if free >= refused.largest_free {
+                (refused.largest_free, refused.demand) = (free, demand);
+            }
+        } else if !size.least.is_zero() && !room.holds(size.least, space::REBUILD_STOP) {
+            refused.would_fill += 1;
+        } else {
+            let rank = Rank {
+                offers_service: self.service.is_offered_by(pools.nodes, &placement.node),
+                in_new_zone: self.spread.is_new(pools.nodes, placement),
+                is_trusted: pools
+                    .nodes
+                    .get(&placement.node)
+                    .is_some_and(|node| !node.distrusts(&placement.pool)),
+                keeps_bases,
+                stays_roomy: !demand.thin || room.holds(size.most, space::NEAR_FULL),
+                has_origin: size.shares,
+            };
+            let targets = if self.service.is_single { target_load(pools, &placement.node) } else { 0 };
+            return Some(Fit {
+                placement: placement.clone(),
+                rank,
+                load: claim.replicas.max(FEW_VOLUMES) + targets,
+                free: if demand.thin { free.min(room.backing()) } else { free },
+            });
+        }
+        None
+    }
+}
+
+/// Returns true if a pool has enough room, beside another, to be preferred for having fewer volumes.
+pub(crate) fn is_comparable(free: Bytes, other: Bytes) -> bool {
+    free.0 >= other.0 / 2
+}
+
+/// Returns the number of volumes that a node serves, and at least [`FEW_VOLUMES`].
+pub(crate) fn target_load(pools: Pools<'_>, node: &NodeName) -> u64 {
+    let unmirrored = pools.data.unmirrored_on(node);
+    u64::from(pools.data.targets_on(node) + unmirrored).max(FEW_VOLUMES)
+}
+
+/// Returns true if a pool is known to write less than a volume's block atomically.
+pub(crate) fn tears(pool_block_size: Option<u32>, block_size: Option<u32>) -> bool {
+    pool_block_size.is_some() && pool_block_size < block_size
+}
+
+/// Smallest block size among the pools that a later replica may go to.
+pub(crate) fn smallest_block(nodes: &Nodes, selector: &Selector) -> Option<u32> {
+    let selector = &Selector { node: None, ..selector.clone() };
+    let sizes = nodes.all().values().flat_map(|node| {
+        let chosen = node.spec.pools.iter().filter(|(pool, spec)| selector.chooses(&node.name, pool, spec));
+        chosen.filter_map(|(pool, _)| node.pool(pool)?.block_size)
+    });
+    sizes.min()
+}
+
+/// View of the pools together with the data in them.
+#[derive(Clone, Copy)]
+pub(crate) struct Pools<'a> {
+    nodes: &'a Nodes,
+    data: &'a Data,
+    /// False while entries are replayed from before clones shared the data of their origins.
+    has_origins: bool,
+}
+
+impl<'a> Pools<'a> {
+    pub(crate) fn new(nodes: &'a Nodes, data: &'a Data, has_origins: bool) -> Self {
+        Self { nodes, data, has_origins }
+    }
+
+    /// The room of a pool, from its node's last report; `None` for an unknown pool.
+    pub(crate) fn room(&self, placement: &Placement) -> Option<Room> {
+        let node = self.nodes.get(&placement.node)?;
+        let spec = node.spec.pools.get(&placement.pool)?;
+        Some(Room::new(node.pool(&placement.pool)?, spec.over_provisioning, self.data.claim(placement)))
+    }
+
+    /// Claim that a new replica would have on a pool.
+    pub(crate) fn claim_of(&self, placement: &Placement, demand: Demand) -> CommittedSpace {
+        let pool = self.nodes.get(&placement.node).and_then(|node| node.pool(&placement.pool));
+        demand.claim(pool.map_or(Volume::SIZE_UNIT, |pool| pool.allocation_unit)).unwrap_or_default()
+    }
+
+    /// Returns the default count of a volume with this selector, whose node binds only the first replica.
+    pub(crate) fn default_replicas(&self, selector: &Selector) -> u8 {
+        let selector = Selector { node: None, ..selector.clone() };
+        let fits =
+            |node: &&Node| node.lasting_pools().any(|(pool, spec)| selector.chooses(&node.name, pool, spec));
+        let counts = (1..=VolumeSpec::REPLICAS_DEFAULT).zip(self.nodes.all().values().filter(fits));
+        counts.last().map_or(1, |(count, _)| count)
+    }
+
+    /// Returns true if a pool with thin volumes is above the low watermark, so that replicas elsewhere are
+    /// preferred.
+    pub(crate) fn is_under_pressure(&self, placement: &Placement) -> bool {
+        self.stays_under_pressure(placement, Bytes(0))
+    }
+
+    pub(crate) fn stays_under_pressure(&self, placement: &Placement, freed: Bytes) -> bool {
+        let pool = self.nodes.get(&placement.node).and_then(|node| node.pool(&placement.pool));
+        !self.data.claim(placement).promised.is_zero()
+            && pool.is_some_and(|pool| {
+                space::exceeds(
+                    Bytes(pool.used.0.saturating_sub(freed.0)),
+                    pool.capacity,
+                    LOW_WATERMARK_PERCENT,
+                )
+            })
+    }
+}
+
+/// Low watermark: moves out of a pool stop at this usage. They start above [`space::NEAR_FULL`].
+const LOW_WATERMARK_PERCENT: u64 = 80;
