@@ -7,6 +7,7 @@ mod citations;
 mod dependencies;
 mod links;
 mod markdown;
+mod rooms;
 mod sleeps;
 mod sources;
 mod tree;
@@ -44,8 +45,11 @@ pub(crate) fn run() -> Result<()> {
     findings.extend(builds::check(&metadata)?);
     findings.extend(sources::check()?);
     let tree = tree::Tree::load()?;
-    findings
-        .extend([links::judge, citations::judge, catalogues::judge].iter().flat_map(|judge| judge(&tree)));
+    findings.extend(
+        [links::judge, citations::judge, catalogues::judge, rooms::judge]
+            .iter()
+            .flat_map(|judge| judge(&tree)),
+    );
     for finding in &findings {
         println!("{finding}");
     }
