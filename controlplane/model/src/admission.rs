@@ -1,14 +1,9 @@
 //! Admission: the checks for room in a pool.
 
 use crate::checks::SIZE_MAX;
-use crate::data::replica_set::ReplicaSet;
-use crate::data::spec::VolumeSpec;
-use crate::data::volume::Volume;
+use crate::data::{ReplicaSet, Volume, VolumeSpec};
 use crate::ids::{Bytes, VolumeId};
-use crate::nodes::cache::CacheRefusal;
-use crate::nodes::node::{Node, NodeSpec, PoolObserved};
-use crate::nodes::pools::{Demand, Placement};
-use crate::nodes::space::{CommittedSpace, Room};
+use crate::nodes::{CacheRefusal, CommittedSpace, Demand, Node, NodeSpec, Placement, PoolObserved, Room};
 use crate::old_levels::OldRule;
 use crate::refusal::{Field, Refusal, Rule};
 use crate::state::State;

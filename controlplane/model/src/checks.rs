@@ -1,16 +1,13 @@
 //! Checks of requests against the state, which `compose` and `apply` share.
 
 use crate::command::{FeatureLevel, RevertVolume};
-use crate::data::import::{ImportRefusal, ImportRequest};
-use crate::data::recorded_claim::{RecordedClaim, retention_in};
-use crate::data::replication::{ReplicaRefusal, Replication};
-use crate::data::revert::{RevertAction, RevertRefusal};
-use crate::data::snapshot::Snapshot;
-use crate::data::spec::VolumeSpec;
-use crate::data::volume::{AllowedHosts, Lifecycle, Volume};
+use crate::data::{
+    AllowedHosts, ImportRefusal, ImportRequest, Lifecycle, RecordedClaim, ReplicaRefusal, Replication,
+    RevertAction, RevertRefusal, Snapshot, Volume, VolumeSpec, retention_in,
+};
 use crate::ids::{Bytes, ObjectUid, VolumeName};
 use crate::keys::{Key, KeyRefusal};
-use crate::nodes::pools::{Placement, Selector};
+use crate::nodes::{Placement, Selector};
 use crate::old_levels::{self, OldRule};
 use crate::refusal::{Field, Limited, Refusal, Rule};
 use crate::state::State;

@@ -3,22 +3,20 @@
 
 mod levels;
 
-use crate::data::attachment::AttachmentChange;
-use crate::data::replication::{LinkKey, RepairPolicy};
-use crate::data::reservation::KeepReservation;
-use crate::data::revert::RevertRequest;
-use crate::data::spec::VolumeSpec;
-use crate::data::volume::{Volume, VolumeIdentity, VolumeObserved};
+use crate::data::{
+    AttachmentChange, KeepReservation, LinkKey, RepairPolicy, RevertRequest, Volume, VolumeIdentity,
+    VolumeObserved, VolumeSpec,
+};
 use crate::ids::{
     BootId, Bytes, ClusterId, Incarnation, InstanceId, MemberId, NodeName, ObjectUid, PoolName, RequestId,
     Revision, RunningTime, SnapshotName, Timestamp, VolumeId, VolumeName,
 };
 use crate::keys::KeyChange;
-use crate::nodes::cordon::{CordonRequest, CordonReview, DrainPolicy};
-use crate::nodes::node::{Drain, Liveness, NodeObserved, NodeSpec};
-use crate::nodes::pools::Placement;
+use crate::nodes::{
+    CordonRequest, CordonReview, Drain, DrainPolicy, Liveness, NodeObserved, NodeSpec, Placement,
+};
 use crate::old_levels;
-use crate::placement::balance::BalanceRequest;
+use crate::placement::BalanceRequest;
 use crate::scheduler::{Actions, Decision};
 use crate::state::Member;
 use crate::trash::TrashObserved;
@@ -28,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 pub use self::levels::FeatureLevel;
-pub use crate::data::spec::VolumeChange;
+pub use crate::data::VolumeChange;
 
 /// Entry of the replicated log: one change to the state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

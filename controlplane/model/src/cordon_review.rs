@@ -5,15 +5,11 @@
 //! counts as down, such as the move of a target.
 
 use crate::command::FeatureLevel;
-use crate::data::dataset::DatasetRef;
-use crate::data::replication::{Replica, Stage};
-use crate::data::snapshot::Snapshot;
-use crate::data::sufficiency::Need;
-use crate::data::volume::{Lifecycle, Volume};
+use crate::data::{DatasetRef, Lifecycle, Need, Replica, Snapshot, Stage, Volume};
 use crate::ids::{MemberId, NodeName};
-use crate::nodes::cordon::{Cordon, CordonPhase, CordonReview, CordonTransition, DrainPolicy, Presence};
-use crate::nodes::node::{Drain, Node, Problem};
-use crate::nodes::space;
+use crate::nodes::{
+    Cordon, CordonPhase, CordonReview, CordonTransition, Drain, DrainPolicy, Node, Presence, Problem, space,
+};
 use crate::state::State;
 use basalt_desired::{PoolHealth, ReplicaRole};
 

@@ -1,13 +1,11 @@
 //! Desired state of a node, from the cluster's state.
 
 use crate::command::FeatureLevel;
-use crate::data::attachment::{Attachment, Attachments};
-use crate::data::dataset::DatasetRef;
-use crate::data::replication::Replica;
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::{AllowedHosts, Lifecycle, Volume, VolumeIdentity};
+use crate::data::{
+    AllowedHosts, Attachment, Attachments, DatasetRef, Lifecycle, Replica, Snapshot, Volume, VolumeIdentity,
+};
 use crate::ids::{DiskPath, NodeName, PoolId, VolumeId};
-use crate::nodes::node::{Node, Tombstone};
+use crate::nodes::{Node, Tombstone};
 use crate::old_levels::OldRule;
 use crate::state::State;
 use crate::trash::Trashed;

@@ -4,19 +4,13 @@
 //! stable.
 
 use crate::command::{Command, FeatureLevel};
-use crate::data::Data;
-use crate::data::replication::RepairPolicy;
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::Volume;
+use crate::data::{Data, RepairPolicy, Snapshot, Volume};
 use crate::ids::{ClusterId, Incarnation, MemberId, NodeName, RequestId, Revision, VolumeId};
 use crate::keys::Keys;
-use crate::nodes::Nodes;
-use crate::nodes::cordon::Cordon;
-use crate::nodes::node::Node;
-use crate::placement::balance::{Balance, Policies};
+use crate::nodes::{Cordon, Node, Nodes};
+use crate::placement::{Balance, Policies};
 use crate::state::{Member, RequestRecord, State};
-use crate::trash::Trash;
-use crate::trash::dropped::DroppedReplicas;
+use crate::trash::{DroppedReplicas, Trash};
 use basalt_desired::{Reservation, SpaceReport};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,11 +1,9 @@
 //! Users of each key, in service, in the trash and on the nodes' disks (docs/internals/encryption.md).
 
-use crate::data::dataset::DatasetRef;
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::VolumeObserved;
+use crate::data::{DatasetRef, Snapshot, VolumeObserved};
 use crate::ids::Incarnation;
 use crate::keys::{KeyRefusal, KeyStage, KeyUser, KeyView};
-use crate::nodes::node::{Node, Problem};
+use crate::nodes::{Node, Problem};
 use crate::state::State;
 use crate::trash::Trashed;
 use basalt_desired::PoolHealth;

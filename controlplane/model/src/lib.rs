@@ -43,9 +43,6 @@ mod placement;
 mod refusal_kind;
 mod tables;
 
-pub use data::{attachment, replication, reservation, snapshot, volume};
-pub use nodes::{cordon, disks, node, space};
-
 pub use apply::RenameRefusal;
 pub use balance::{NodeTargets, PlanOptions, PoolFill, RebalancePlan};
 pub use basalt_desired::{CacheMode, CacheState, IntegrityReport, IoLimits, LimitsError, SocketProtocol};
@@ -61,26 +58,13 @@ pub use command::{
     RevertVolume,
 };
 pub use compose::{Composed, place};
-pub use data::attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
-pub use data::dataset::Dataset;
-pub use data::import::{Import, ImportRefusal, ImportRequest, ImportSnapshot};
-pub use data::integrity::{Damage, Integrity, IntegrityState};
-pub use data::recorded_claim::RecordedClaim;
-pub use data::replica_set::ReplicaSet;
-pub use data::replica_view::{ReplicaState, ReplicaView};
-pub use data::replication::{
-    LinkKey, RepairPolicy, Replica, ReplicaInternal, ReplicaPolicy, ReplicaRefusal, Replication,
-    ReplicationInternal,
-};
-pub use data::reservation::KeepReservation;
-pub use data::revert::{RevertAction, RevertRefusal, RevertRequest, Reverts, former_name};
-pub use data::snapshot::Snapshot;
-pub use data::space_use::SpaceUse;
-pub use data::spec::{VolumeChange, VolumeSpec};
-pub use data::sufficiency::Need;
-pub use data::volume::{
-    AllowedHosts, AnaState, Lifecycle, PathObserved, ReclaimPolicy, Volume, VolumeHealth, VolumeIdentity,
-    VolumeObserved, VolumeState,
+pub use data::{
+    AllowedHosts, AnaState, Attachment, AttachmentChange, AttachmentRefusal, Attachments, Damage, Dataset,
+    Import, ImportRefusal, ImportRequest, ImportSnapshot, Integrity, IntegrityState, KeepReservation,
+    Lifecycle, LinkKey, Need, PathObserved, ReclaimPolicy, RecordedClaim, RepairPolicy, Replica,
+    ReplicaInternal, ReplicaPolicy, ReplicaRefusal, ReplicaSet, ReplicaState, ReplicaView, Replication,
+    ReplicationInternal, RevertAction, RevertRefusal, RevertRequest, Reverts, Snapshot, SpaceUse, Volume,
+    VolumeChange, VolumeHealth, VolumeIdentity, VolumeObserved, VolumeSpec, VolumeState, former_name,
 };
 pub use ids::{
     BootId, Bytes, ClusterId, DiskId, DiskPath, Epoch, HostId, HostNqn, Incarnation, InstanceId, InvalidName,
@@ -89,16 +73,14 @@ pub use ids::{
 };
 pub use keys::{Key, KeyChange, KeyRefusal, KeyStage, KeyUser, KeyView};
 pub use mutation::Mutation;
-pub use nodes::cache::{CacheObserved, CacheRefusal, CacheSpec};
-pub use nodes::cordon::{Cordon, CordonPhase, CordonRequest, CordonReview, DrainPolicy, Presence};
-pub use nodes::disks::{DiskSign, Evacuation, EvacuationStage, Replacement, ReplacementStage};
-pub use nodes::node::{
-    AllocationUnit, DiskObserved, Drain, Liveness, Node, NodeObserved, NodeSpec, PoolObserved, PoolSpec,
-    Problem, SocketObserved, Tombstone,
+pub use nodes::{
+    AllocationUnit, CacheObserved, CacheRefusal, CacheSpec, CommittedSpace, Cordon, CordonPhase,
+    CordonRequest, CordonReview, Demand, DiskObserved, DiskSign, Drain, DrainPolicy, Evacuation,
+    EvacuationStage, Liveness, NoFit, Node, NodeObserved, NodeSpec, OverProvisioning, Placement,
+    PoolObserved, PoolSpec, Presence, Problem, Replacement, ReplacementStage, Room, Selector, SocketObserved,
+    Tombstone, space,
 };
-pub use nodes::pools::{Demand, NoFit, Placement, Selector};
-pub use nodes::space::{CommittedSpace, OverProvisioning, Room};
-pub use placement::balance::{
+pub use placement::{
     BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, RebalanceView,
 };
 pub use refusal::Refusal;

@@ -1,14 +1,11 @@
 //! Changes that clients ask for.
 
 use crate::command::FeatureLevel;
-use crate::data::attachment::AttachmentChange;
-use crate::data::replication::RepairPolicy;
-use crate::data::spec::{VolumeChange, VolumeSpec};
+use crate::data::{AttachmentChange, RepairPolicy, VolumeChange, VolumeSpec};
 use crate::ids::{MemberId, NodeName, ObjectUid, PoolName, RunningTime, SnapshotName, VolumeId, VolumeName};
 use crate::keys::KeyChange;
-use crate::nodes::cordon::CordonRequest;
-use crate::nodes::node::{Drain, NodeSpec};
-use crate::placement::balance::BalanceRequest;
+use crate::nodes::{CordonRequest, Drain, NodeSpec};
+use crate::placement::BalanceRequest;
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 

@@ -2,10 +2,9 @@
 
 use crate::command::{FeatureLevel, ReportNode};
 use crate::data::merge::Evidence;
-use crate::data::replication::Replication;
-use crate::data::volume::VolumeObserved;
+use crate::data::{Replication, VolumeObserved};
 use crate::ids::{NodeName, PoolId, PoolName, VolumeId};
-use crate::nodes::node::{Node, NodeObserved, PoolObserved};
+use crate::nodes::{Node, NodeObserved, PoolObserved};
 use crate::old_levels::{self, OldRule};
 use crate::state::State;
 use basalt_clock::planted;

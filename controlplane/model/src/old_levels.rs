@@ -13,11 +13,9 @@
 //! * It applied some commands by another rule: [`OldRule`].
 
 use crate::command::{Body, FeatureLevel, ReportNode};
-use crate::data::replication::{LinkKey, Links};
-use crate::data::spec::VolumeSpec;
-use crate::data::volume::VolumeObserved;
+use crate::data::{LinkKey, Links, VolumeObserved, VolumeSpec};
 use crate::ids::Bytes;
-use crate::nodes::node::{NodeObserved, PoolSpec};
+use crate::nodes::{NodeObserved, PoolSpec};
 use crate::refusal::Refusal;
 use basalt_ids::PoolLayout;
 use std::borrow::Cow;

@@ -3,12 +3,11 @@
 mod words;
 
 use crate::command::FeatureLevel;
-use crate::data::attachment::AttachmentRefusal;
-use crate::data::replication::ReplicaRefusal;
+use crate::data::{AttachmentRefusal, ReplicaRefusal};
 use crate::ids::{
     Bytes, ClusterId, DiskPath, InstanceId, MemberId, NodeName, PoolName, SnapshotName, VolumeId, VolumeName,
 };
-use crate::nodes::pools::NoFit;
+use crate::nodes::NoFit;
 use crate::refusal_kind::RefusalKind;
 use crate::trash::TrashRefusal;
 use serde::{Deserialize, Serialize};

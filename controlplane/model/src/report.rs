@@ -1,8 +1,8 @@
 //! Report of a node, as the control plane compares it with its state.
 
-use crate::data::volume::VolumeObserved;
+use crate::data::VolumeObserved;
 use crate::ids::{Epoch, Revision, VolumeId};
-use crate::nodes::node::NodeObserved;
+use crate::nodes::NodeObserved;
 use crate::trash::TrashObserved;
 use basalt_desired::{NewerCopy, Reservation, SpaceReport};
 use std::collections::BTreeMap;

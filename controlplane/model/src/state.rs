@@ -1,29 +1,20 @@
 //! The replicated state, which holds the rooms (docs/internals/model.md). [`State::apply`] is in `apply`.
 
 use crate::command::{FeatureLevel, Receipt};
-use crate::data::Data;
-use crate::data::replication::RepairPolicy;
-use crate::data::reservation::KeepReservation;
-use crate::data::snapshot::Snapshot;
-use crate::data::space_use::SpaceUse;
-use crate::data::volume::{Lifecycle, Volume, VolumeObserved};
+use crate::data::{
+    Data, KeepReservation, Lifecycle, RepairPolicy, Snapshot, SpaceUse, Volume, VolumeObserved,
+};
 use crate::encoding::{DecodeError, EncodeError, Stored, document, encode};
 use crate::ids::{
     ClusterId, DiskId, Epoch, Incarnation, MemberId, NodeName, RequestId, Revision, SnapshotName, VolumeId,
     VolumeName,
 };
 use crate::keys::{Key, Keys};
-use crate::nodes::Nodes;
-use crate::nodes::cordon::Cordon;
-use crate::nodes::node::{Node, Tombstone};
-use crate::nodes::pools::Placement;
-use crate::nodes::space::{CommittedSpace, Room};
+use crate::nodes::{CommittedSpace, Cordon, Node, Nodes, Placement, Room, Tombstone};
 use crate::old_levels::{self, OldRule};
-use crate::placement::Pools;
-use crate::placement::balance::Policies;
+use crate::placement::{Policies, Pools};
 use crate::refusal::Refusal;
-use crate::trash::Trash;
-use crate::trash::dropped::DroppedReplicas;
+use crate::trash::{DroppedReplicas, Trash};
 use basalt_desired::Reservation;
 use basalt_ids::{KeyId, WrappedKey};
 use serde::{Deserialize, Serialize};

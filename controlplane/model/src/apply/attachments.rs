@@ -2,8 +2,7 @@
 
 use super::Applier;
 use crate::command::Receipt;
-use crate::data::attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
-use crate::data::volume::{AllowedHosts, Volume};
+use crate::data::{AllowedHosts, Attachment, AttachmentChange, AttachmentRefusal, Attachments, Volume};
 use crate::ids::{NodeName, ObjectUid, VolumeName};
 use crate::refusal::Refusal;
 use basalt_desired::{HostSecret, Login};

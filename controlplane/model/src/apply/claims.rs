@@ -2,7 +2,7 @@
 
 use super::Applier;
 use crate::command::Receipt;
-use crate::data::recorded_claim::RecordedClaim;
+use crate::data::RecordedClaim;
 use crate::ids::{ObjectUid, RunningTime, VolumeId, VolumeName};
 use crate::old_levels::OldRule;
 use crate::refusal::Refusal;

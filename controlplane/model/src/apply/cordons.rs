@@ -3,8 +3,7 @@
 use super::Applier;
 use crate::command::Receipt;
 use crate::ids::NodeName;
-use crate::nodes::cordon::{Cordon, CordonPhase, CordonRequest, CordonReview, CordonTransition};
-use crate::nodes::node::Problem;
+use crate::nodes::{Cordon, CordonPhase, CordonRequest, CordonReview, CordonTransition, Problem};
 use crate::refusal::{Limited, Refusal};
 use crate::state::State;
 

@@ -1,9 +1,7 @@
 //! Changes that are the same for volumes and snapshots. They also update the index and derived fields.
 
 use super::Applier;
-use crate::data::dataset::{Dataset, DatasetMut};
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::Volume;
+use crate::data::{Dataset, DatasetMut, Snapshot, Volume};
 use crate::ids::VolumeId;
 use crate::state::Change;
 

@@ -3,12 +3,9 @@
 use super::Applier;
 use crate::admission::Displaced;
 use crate::command::Receipt;
-use crate::data::dataset::Dataset;
-use crate::data::import::{Import, ImportSnapshot};
-use crate::data::snapshot::Snapshot;
+use crate::data::{Dataset, Import, ImportSnapshot, Snapshot};
 use crate::ids::{Bytes, VolumeId};
-use crate::nodes::pools::{Demand, Placement};
-use crate::nodes::space::CommittedSpace;
+use crate::nodes::{CommittedSpace, Demand, Placement};
 use crate::refusal::Refusal;
 use basalt_desired::VolumePolicy;
 use basalt_ids::KeyId;

@@ -2,10 +2,9 @@
 
 use super::Applier;
 use crate::command::Receipt;
-use crate::data::spec::VolumeSpec;
-use crate::data::volume::Volume;
+use crate::data::{Volume, VolumeSpec};
 use crate::ids::{VolumeId, VolumeName};
-use crate::nodes::pools::Placement;
+use crate::nodes::Placement;
 use crate::old_levels::OldRule;
 use crate::refusal::Refusal;
 use crate::state::Change;

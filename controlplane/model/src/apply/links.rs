@@ -2,9 +2,9 @@
 
 use super::Applier;
 use crate::command::Receipt;
-use crate::data::replication::{LinkKey, Links};
+use crate::data::{LinkKey, Links};
 use crate::ids::{VolumeId, VolumeName};
-use crate::nodes::node::Problem;
+use crate::nodes::Problem;
 use crate::refusal::Refusal;
 use basalt_clock::{mark, planted};
 

@@ -4,11 +4,9 @@
 use super::Applier;
 use crate::command::Receipt;
 use crate::data::merge::{check_choice, check_newest};
-use crate::data::replication::ReplicaRefusal;
-use crate::data::snapshot::Snapshot;
+use crate::data::{ReplicaRefusal, Snapshot};
 use crate::ids::{Bytes, NodeName, SnapshotName, VolumeId, VolumeName};
-use crate::nodes::node::Problem;
-use crate::nodes::pools::Placement;
+use crate::nodes::{Placement, Problem};
 use crate::old_levels::OldRule;
 use crate::refusal::Refusal;
 use basalt_clock::{mark, planted};

@@ -3,12 +3,8 @@
 //! Nothing is deleted here. Content that a revert has replaced stays as a released volume.
 
 use super::Applier;
-use crate::data::attachment::Attachments;
-use crate::data::dataset::Dataset;
 use crate::data::merge::{Evidence, Facts, Role};
-use crate::data::revert::Reverts;
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::{Lifecycle, Volume};
+use crate::data::{Attachments, Dataset, Lifecycle, Reverts, Snapshot, Volume};
 use crate::ids::{Bytes, VolumeId, VolumeName};
 use crate::old_levels::OldRule;
 

@@ -3,11 +3,10 @@
 use super::Applier;
 use crate::command::{Receipt, ReportNode};
 use crate::data::merge::Evidence;
-use crate::data::volume::{VolumeHealth, VolumeObserved};
+use crate::data::{VolumeHealth, VolumeObserved};
 use crate::desired::addresses;
 use crate::ids::{InstanceId, NodeName, ObjectUid, VolumeId};
-use crate::nodes::node::{Drain, Liveness, Node, NodeSpec};
-use crate::nodes::space::OverProvisioning;
+use crate::nodes::{Drain, Liveness, Node, NodeSpec, OverProvisioning};
 use crate::old_levels::OldRule;
 use crate::refusal::{Field, Limited, Refusal, Rule};
 use crate::state::{Change, State};

@@ -3,7 +3,7 @@
 use super::Applier;
 use crate::command::{FeatureLevel, Receipt};
 use crate::ids::{DiskPath, NodeName, PoolName, VolumeId};
-use crate::nodes::node::{DiskObserved, Node, NodeSpec, PoolSpec, Tombstone};
+use crate::nodes::{DiskObserved, Node, NodeSpec, PoolSpec, Tombstone};
 use crate::old_levels::OldRule;
 use crate::refusal::Refusal;
 use crate::trash::Trashed;

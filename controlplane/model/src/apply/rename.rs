@@ -9,10 +9,9 @@
 use super::Applier;
 use super::nodes::check_immutable;
 use crate::command::Receipt;
-use crate::data::dataset::DatasetMut;
-use crate::data::volume::{Lifecycle, VolumeObserved};
+use crate::data::{DatasetMut, Lifecycle, VolumeObserved};
 use crate::ids::{NodeName, PoolName, VolumeId};
-use crate::nodes::node::Node;
+use crate::nodes::Node;
 use crate::refusal::Refusal;
 use crate::tables::rename_key;
 use crate::trash::Trashed;

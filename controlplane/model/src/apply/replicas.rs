@@ -3,13 +3,12 @@
 use super::Applier;
 use crate::admission::Displaced;
 use crate::command::{CreateMirror, CreateVolume, Receipt};
-use crate::data::dataset::DatasetRef;
-use crate::data::replication::{RepairPolicy, Replica, ReplicaRefusal, Replication, Stage};
-use crate::data::volume::{Volume, VolumeHealth, VolumeObserved};
+use crate::data::{
+    DatasetRef, RepairPolicy, Replica, ReplicaRefusal, Replication, Stage, Volume, VolumeHealth,
+    VolumeObserved,
+};
 use crate::ids::{NodeName, VolumeId, VolumeName};
-use crate::nodes::node::{Drain, Problem, Tombstone};
-use crate::nodes::pools::{Demand, Placement};
-use crate::nodes::space::CommittedSpace;
+use crate::nodes::{CommittedSpace, Demand, Drain, Placement, Problem, Tombstone};
 use crate::old_levels;
 use crate::refusal::{Field, Refusal, Rule};
 use crate::state::Change;

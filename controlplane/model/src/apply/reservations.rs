@@ -2,7 +2,7 @@
 
 use super::Applier;
 use crate::command::Receipt;
-use crate::data::reservation::KeepReservation;
+use crate::data::KeepReservation;
 use crate::ids::VolumeId;
 use crate::old_levels::OldRule;
 use crate::refusal::Refusal;

@@ -2,9 +2,7 @@
 
 use super::Applier;
 use crate::command::{Receipt, RevertVolume};
-use crate::data::revert::{RevertRefusal, RevertRequest, Reverts};
-use crate::data::spec::VolumeSpec;
-use crate::data::volume::Volume;
+use crate::data::{RevertRefusal, RevertRequest, Reverts, Volume, VolumeSpec};
 use crate::ids::VolumeId;
 use crate::refusal::Refusal;
 

@@ -3,11 +3,9 @@
 
 use super::Applier;
 use crate::command::Receipt;
-use crate::data::replication::{Links, Replication, Stage};
-use crate::data::volume::VolumeObserved;
+use crate::data::{Links, Replication, Stage, VolumeObserved};
 use crate::ids::VolumeId;
-use crate::nodes::node::Problem;
-use crate::nodes::pools::Placement;
+use crate::nodes::{Placement, Problem};
 use crate::old_levels;
 use crate::scheduler::{Basis, Decision, Step};
 use basalt_desired::ReplicaRole;

@@ -3,13 +3,9 @@
 use super::Applier;
 use crate::admission::Displaced;
 use crate::command::{CreateSnapshot, Receipt};
-use crate::data::dataset::Dataset;
-use crate::data::replication::{Replication, Stage};
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::{Lifecycle, Volume};
+use crate::data::{Dataset, Lifecycle, Replication, Snapshot, Stage, Volume};
 use crate::ids::{ObjectUid, SnapshotName, VolumeId};
-use crate::nodes::pools::{Demand, Placement};
-use crate::nodes::space::{CommittedSpace, Room};
+use crate::nodes::{CommittedSpace, Demand, Placement, Room};
 use crate::old_levels::OldRule;
 use crate::refusal::Refusal;
 use basalt_desired::ReplicaRole;

@@ -3,16 +3,11 @@
 use super::Applier;
 use crate::admission::Displaced;
 use crate::command::{CreateSnapshot, CreateVolume, Receipt};
-use crate::data::dataset::{Dataset, DatasetRef};
-use crate::data::replication::{Replica, Stage};
-use crate::data::snapshot::Snapshot;
-use crate::data::spec::VolumeSpec;
-use crate::data::sufficiency::Need;
-use crate::data::volume::{Lifecycle, Volume, VolumeObserved};
+use crate::data::{
+    Dataset, DatasetRef, Lifecycle, Need, Replica, Snapshot, Stage, Volume, VolumeObserved, VolumeSpec,
+};
 use crate::ids::{Bytes, NodeName, Revision, RunningTime, VolumeId};
-use crate::nodes::node::{PoolObserved, Tombstone};
-use crate::nodes::pools::{Demand, Placement};
-use crate::nodes::space::{self, CommittedSpace, Room};
+use crate::nodes::{CommittedSpace, Demand, Placement, PoolObserved, Room, Tombstone, space};
 use crate::old_levels::OldRule;
 use crate::refusal::Refusal;
 use crate::state::Change;

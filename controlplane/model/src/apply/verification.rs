@@ -2,11 +2,10 @@
 //! target, and stays in `Stage::Verifying` until the newest set is certain or a person chooses a replica.
 
 use super::Applier;
-use crate::data::dataset::DatasetRef;
 use crate::data::merge::GENERATION_JUMP;
-use crate::data::replication::{LinkKey, Replica, ReplicaInternal, Replication, Stage};
+use crate::data::{DatasetRef, LinkKey, Replica, ReplicaInternal, Replication, Stage};
 use crate::ids::{Bytes, NodeName, VolumeId};
-use crate::nodes::pools::Placement;
+use crate::nodes::Placement;
 use crate::old_levels::{self, OldRule};
 use basalt_clock::{mark, planted};
 use basalt_desired::{HostAccess, ReplicaRole, UnlistedReplica};

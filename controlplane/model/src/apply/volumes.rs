@@ -5,13 +5,11 @@ use super::attachments::{check_detached, check_not_allowed};
 use crate::admission::Displaced;
 use crate::checks::SIZE_MAX;
 use crate::command::{CreateVolume, Receipt};
-use crate::data::attachment::Attachments;
-use crate::data::dataset::{Dataset, DatasetRef};
-use crate::data::spec::{VolumeChange, VolumeSpec};
-use crate::data::volume::{AllowedHosts, Lifecycle, Volume, VolumeState};
+use crate::data::{
+    AllowedHosts, Attachments, Dataset, DatasetRef, Lifecycle, Volume, VolumeChange, VolumeSpec, VolumeState,
+};
 use crate::ids::{Bytes, NodeName, ObjectUid, RunningTime, VolumeId, VolumeName};
-use crate::nodes::node::Tombstone;
-use crate::nodes::pools::{Demand, Placement};
+use crate::nodes::{Demand, Placement, Tombstone};
 use crate::old_levels::{self, OldRule};
 use crate::refusal::{Field, Limited, Refusal, Rule};
 use crate::state::State;

@@ -8,15 +8,13 @@ mod plan;
 
 pub use plan::{NodeTargets, PlanOptions, PoolFill, RebalancePlan};
 
-use crate::data::index::RebuildSide;
-use crate::data::replication::{Replica, Replication};
-use crate::data::volume::{Lifecycle, Volume, VolumeState};
+use crate::data::{Lifecycle, RebuildSide, Replica, Replication, Volume, VolumeState};
 use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
-use crate::nodes::pools::{Demand, Placement, Selector};
-use crate::nodes::space::CommittedSpace;
-use crate::placement::balance::{BalanceView, Move, MoveKind, MoveStage, MoveView, Rebalance, RebalanceView};
-use crate::placement::copy_size::{Arrivals, CopySize};
-use crate::placement::{Request, Service, Spread};
+use crate::nodes::{CommittedSpace, Demand, Placement, Selector};
+use crate::placement::{
+    Arrivals, BalanceView, CopySize, Move, MoveKind, MoveStage, MoveView, Rebalance, RebalanceView, Request,
+    Service, Spread,
+};
 use crate::scheduler::missing_host;
 use crate::state::State;
 use basalt_desired::ReplicaRole;

@@ -7,11 +7,10 @@
 //! has changed.
 
 use super::{Arriving, Load, check_steady};
-use crate::data::volume::{Lifecycle, Volume};
+use crate::data::{Lifecycle, Volume};
 use crate::ids::{Bytes, NodeName, VolumeId};
-use crate::nodes::pools::Placement;
-use crate::placement::balance::{Move, MoveKind};
-use crate::placement::{FEW_VOLUMES, is_comparable};
+use crate::nodes::Placement;
+use crate::placement::{FEW_VOLUMES, Move, MoveKind, is_comparable};
 use crate::state::State;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,13 +2,10 @@
 
 use crate::command::Body;
 use crate::compose::{Composed, new_id};
-use crate::data::import::{ImportRequest, ImportSnapshot};
-use crate::data::snapshot::Snapshot;
+use crate::data::{ImportRequest, ImportSnapshot, Snapshot};
 use crate::ids::{Bytes, NodeName, ObjectUid, SnapshotName};
-use crate::nodes::pools::{Demand, NoFit, Placement, Selector};
-use crate::nodes::space::CommittedSpace;
-use crate::placement::copy_size::CopySize;
-use crate::placement::{Request, Service, Spread};
+use crate::nodes::{CommittedSpace, Demand, NoFit, Placement, Selector};
+use crate::placement::{CopySize, Request, Service, Spread};
 use crate::refusal::Refusal;
 use crate::state::State;
 use basalt_clock::Random;

@@ -4,19 +4,15 @@ mod import;
 mod revert;
 
 use crate::command::{Body, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel};
-use crate::data::attachment::{Attachment, AttachmentChange};
-use crate::data::replication::{LinkKey, ReplicaRefusal};
-use crate::data::snapshot::Snapshot;
-use crate::data::spec::VolumeSpec;
-use crate::data::volume::{Volume, VolumeIdentity};
+use crate::data::{
+    Attachment, AttachmentChange, LinkKey, ReplicaRefusal, Snapshot, Volume, VolumeIdentity, VolumeSpec,
+};
 use crate::ids::{
     Bytes, MemberId, NodeName, ObjectUid, PoolName, SnapshotName, Timestamp, VolumeId, VolumeName,
 };
 use crate::mutation::Mutation;
-use crate::nodes::pools::{Demand, NoFit, Placement, Selector};
-use crate::nodes::space::CommittedSpace;
-use crate::placement::copy_size::{Arrivals, CopySize};
-use crate::placement::{self, Request, Service, Spread};
+use crate::nodes::{CommittedSpace, Demand, NoFit, Placement, Selector};
+use crate::placement::{self, Arrivals, CopySize, Request, Service, Spread};
 use crate::refusal::Refusal;
 use crate::state::{Member, State};
 use basalt_clock::Random;

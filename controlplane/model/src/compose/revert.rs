@@ -2,11 +2,9 @@
 
 use crate::command::{Body, RevertVolume};
 use crate::compose::{Composed, create_volume};
-use crate::data::revert::{RevertAction, RevertRequest};
-use crate::data::spec::VolumeSpec;
+use crate::data::{RevertAction, RevertRequest, VolumeSpec};
 use crate::ids::{ObjectUid, VolumeName};
-use crate::nodes::pools::{Placement, Selector};
-use crate::nodes::space::CommittedSpace;
+use crate::nodes::{CommittedSpace, Placement, Selector};
 use crate::refusal::Refusal;
 use crate::state::State;
 use basalt_clock::Random;

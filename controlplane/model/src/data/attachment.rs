@@ -1,7 +1,7 @@
 //! Attachments: access of Kubernetes nodes to a volume, which ends only once its target confirms it.
 //! docs/internals/attachments.md has the states.
 
-use crate::data::volume::{VolumeHealth, VolumeObserved};
+use super::{VolumeHealth, VolumeObserved};
 use crate::ids::{HostId, HostNqn, NodeName, Revision, VolumeName};
 use crate::refusal_kind::RefusalKind;
 use basalt_desired::{HostSecret, Login, Proof};

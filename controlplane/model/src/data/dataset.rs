@@ -4,14 +4,11 @@
 //! that treats both alike borrows the common fields as a [`DatasetRef`] or a [`DatasetMut`], in service and
 //! in the trash.
 
-use crate::data::Data;
-use crate::data::replica_set::{ReplicaSet, ReplicaSetMut};
-use crate::data::replica_view::ReplicaView;
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::{Lifecycle, Volume, VolumeIdentity, VolumeObserved};
+use super::{
+    Data, Lifecycle, ReplicaSet, ReplicaSetMut, ReplicaView, Snapshot, Volume, VolumeIdentity, VolumeObserved,
+};
 use crate::ids::{Bytes, ClusterId, Epoch, NodeName, Revision, VolumeId};
-use crate::nodes::node::Tombstone;
-use crate::nodes::pools::Placement;
+use crate::nodes::{Placement, Tombstone};
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 

@@ -1,13 +1,8 @@
 //! Expendable snapshots, and the room that a pool has without them. `apply/expendable.rs` has the rules.
 
-use crate::data::Data;
-use crate::data::health::says_expended;
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::VolumeObserved;
+use super::{Data, Snapshot, VolumeObserved, says_expended};
 use crate::ids::VolumeId;
-use crate::nodes::node::PoolObserved;
-use crate::nodes::pools::Placement;
-use crate::nodes::space::Room;
+use crate::nodes::{Placement, PoolObserved, Room};
 
 impl Data {
     pub(crate) fn is_expendable(&self, id: VolumeId) -> bool {

@@ -1,17 +1,11 @@
 //! Derived fields of volumes and snapshots: health of each replica, paths, state.
 
-use crate::data::dataset::DatasetRef;
-use crate::data::replication::{Replica, Replication, Stage};
-use crate::data::snapshot::Snapshot;
-use crate::data::sufficiency::Need;
-use crate::data::volume::{
-    AnaState, Lifecycle, PathObserved, Volume, VolumeHealth, VolumeObserved, VolumeState,
+use super::{
+    AnaState, Data, DatasetRef, Lifecycle, Need, PathObserved, Replica, Replication, Snapshot, Stage, Volume,
+    VolumeHealth, VolumeObserved, VolumeState, socket,
 };
-use crate::data::{Data, socket};
 use crate::ids::{Epoch, NodeName, VolumeId};
-use crate::nodes::Nodes;
-use crate::nodes::node::{Node, Problem};
-use crate::nodes::pools::Placement;
+use crate::nodes::{Node, Nodes, Placement, Problem};
 use basalt_desired::{Reason, ReplicaRole};
 use std::collections::BTreeSet;
 

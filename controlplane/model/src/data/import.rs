@@ -4,13 +4,9 @@
 //! An import may take hours, so it reserves the space of the volume that will be restored from it. The
 //! reservation passes to that volume, or to the next import that has this one as its base.
 
-use crate::data::Data;
-use crate::data::snapshot::Snapshot;
-use crate::data::spec::VolumeSpec;
-use crate::data::volume::{Lifecycle, Volume};
+use super::{Data, Lifecycle, Snapshot, Volume, VolumeSpec};
 use crate::ids::{Bytes, ObjectUid, SnapshotName, VolumeId, VolumeName};
-use crate::nodes::pools::{Demand, Placement};
-use crate::nodes::space::CommittedSpace;
+use crate::nodes::{CommittedSpace, Demand, Placement};
 use crate::refusal_kind::RefusalKind;
 use basalt_ids::KeyCheck;
 use serde::{Deserialize, Serialize};

@@ -1,10 +1,8 @@
 //! Index that is derived from the rest of the state.
 
-use crate::data::dataset::{DatasetRef, Kind};
-use crate::data::volume::{Lifecycle, Volume};
+use super::{DatasetRef, Kind, Lifecycle, Volume};
 use crate::ids::{NodeName, SnapshotName, VolumeId, VolumeName};
-use crate::nodes::pools::Placement;
-use crate::nodes::space::CommittedSpace;
+use crate::nodes::{CommittedSpace, Placement};
 use crate::tables::edit;
 use basalt_desired::ReplicaRole;
 use basalt_ids::KeyId;

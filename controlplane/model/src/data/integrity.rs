@@ -3,14 +3,10 @@
 //! The summary is stored with its object, so statuses, commands, pages and metrics all show the same. Blocks
 //! have 4 KiB. A block that a volume shares with its snapshots counts once for each of them.
 
-use crate::data::Data;
-use crate::data::health::update;
-use crate::data::replica_set::ReplicaSet;
-use crate::data::replica_view::ReplicaView;
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::{Lifecycle, Volume};
+use super::health::update;
+use super::{Data, Lifecycle, ReplicaSet, ReplicaView, Snapshot, Volume};
 use crate::ids::{NodeName, SnapshotName, Timestamp, VolumeId};
-use crate::nodes::node::Problem;
+use crate::nodes::Problem;
 use basalt_desired::{IntegrityReport, VolumePolicy};
 use serde::{Deserialize, Serialize};
 

@@ -1,40 +1,66 @@
 //! The room of data: volumes and snapshots with their replicas, measurements and reservations.
 
-pub mod attachment;
-pub mod replication;
-pub mod reservation;
-pub mod snapshot;
-pub mod volume;
-
-pub(crate) mod dataset;
-pub(crate) mod health;
-pub(crate) mod import;
-pub(crate) mod index;
-pub(crate) mod integrity;
-pub(crate) mod merge;
-pub(crate) mod recorded_claim;
-pub(crate) mod replica_count;
-pub(crate) mod replica_set;
-pub(crate) mod replica_view;
-pub(crate) mod revert;
-pub(crate) mod socket;
-pub(crate) mod space_use;
-pub(crate) mod spec;
-pub(crate) mod sufficiency;
-
+mod attachment;
+mod dataset;
 mod expendable;
+mod health;
+mod import;
+mod index;
+mod integrity;
+pub(crate) mod merge;
 mod origin;
+mod recorded_claim;
+mod replica_count;
+mod replica_set;
+mod replica_view;
+mod replication;
+mod reservation;
+mod revert;
+mod snapshot;
+mod socket;
+mod space_use;
+mod spec;
+mod sufficiency;
+mod volume;
 
-use crate::data::dataset::{Dataset, DatasetMut};
-use crate::data::index::{Index, Listing, RebuildSide};
-use crate::data::replication::Replication;
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::{Lifecycle, Volume, VolumeObserved};
+pub use attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
+pub use dataset::Dataset;
+pub(crate) use dataset::{DatasetMut, DatasetRef, Kind};
+pub(crate) use health::says_expended;
+pub use import::{Import, ImportRefusal, ImportRequest, ImportSnapshot};
+pub(crate) use index::RebuildSide;
+pub(crate) use integrity::is_default;
+pub use integrity::{Damage, Integrity, IntegrityState};
+pub use recorded_claim::RecordedClaim;
+pub(crate) use recorded_claim::retention_in;
+pub use replica_set::ReplicaSet;
+pub(crate) use replica_set::ReplicaSetMut;
+pub use replica_view::{ReplicaState, ReplicaView};
+pub use replication::{
+    LinkKey, RepairPolicy, Replica, ReplicaInternal, ReplicaPolicy, ReplicaRefusal, Replication,
+    ReplicationInternal,
+};
+pub(crate) use replication::{Links, Stage};
+pub use reservation::KeepReservation;
+pub use revert::{RevertAction, RevertRefusal, RevertRequest, Reverts, former_name};
+pub use snapshot::Snapshot;
+pub use space_use::SpaceUse;
+
+#[cfg(test)]
+pub(crate) use spec::tests::full_policy;
+pub use spec::{VolumeChange, VolumeSpec};
+pub use sufficiency::Need;
+pub(crate) use sufficiency::suffices;
+pub use volume::{
+    AllowedHosts, AnaState, Lifecycle, PathObserved, ReclaimPolicy, Volume, VolumeHealth, VolumeIdentity,
+    VolumeObserved, VolumeState,
+};
+
 use crate::ids::{Bytes, NodeName, Revision, SnapshotName, VolumeId, VolumeName};
-use crate::nodes::pools::Placement;
-use crate::nodes::space::CommittedSpace;
+use crate::nodes::{CommittedSpace, Placement};
 use basalt_desired::{Reservation, SpaceReport};
 use basalt_ids::KeyId;
+use index::{Index, Listing};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

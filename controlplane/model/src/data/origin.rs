@@ -1,8 +1,6 @@
 //! Origins: the snapshots whose data thin restored volumes share (docs/internals/replication-protocol.md).
 
-use crate::data::Data;
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::Volume;
+use super::{Data, Snapshot, Volume};
 use crate::ids::VolumeId;
 
 impl Volume {

@@ -1,6 +1,6 @@
 //! The operator's record of a volume's objects, with the two facts that the control plane needs of it.
 
-use crate::data::volume::Volume;
+use super::Volume;
 use crate::ids::RunningTime;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;

@@ -4,8 +4,7 @@
 //! as [`VolumeSpec::replicas_rise`], and the scheduler raises its count as nodes come. Only a user lowers a
 //! count, by stating one, which also removes the mark.
 
-use crate::data::spec::VolumeSpec;
-use crate::data::volume::Volume;
+use super::{Volume, VolumeSpec};
 
 impl VolumeSpec {
     /// Value of `replicas` in a request that leaves the count to the control plane. No volume has it.

@@ -4,13 +4,9 @@
 //! dataset's own placement and report are derived from those. A set that never had a mirror has no list:
 //! the dataset's placement and report are those of its only replica. This module hides the difference.
 
-use crate::data::replica_view::{ReplicaState, ReplicaView};
-use crate::data::replication::{Replication, Stage};
-use crate::data::sufficiency::{Need, suffices};
-use crate::data::volume::{VolumeObserved, VolumeState};
+use super::{Need, ReplicaState, ReplicaView, Replication, Stage, VolumeObserved, VolumeState, suffices};
 use crate::ids::{Bytes, NodeName};
-use crate::nodes::node::Node;
-use crate::nodes::pools::Placement;
+use crate::nodes::{Node, Placement};
 use basalt_ids::ReplicaId;
 
 /// The replicas of a volume or snapshot: one or more, each on another node.

@@ -1,13 +1,11 @@
 //! One replica in the form that unreplicated and replicated sets share, and what statuses and commands say
 //! about replicas.
 
-use crate::data::replication::{Replica, Replication};
-use crate::data::snapshot::Snapshot;
-use crate::data::sufficiency::Need;
-use crate::data::volume::{Lifecycle, Volume, VolumeHealth, VolumeObserved, VolumeState};
+use super::{
+    Lifecycle, Need, Replica, Replication, Snapshot, Volume, VolumeHealth, VolumeObserved, VolumeState,
+};
 use crate::ids::{Bytes, PoolName};
-use crate::nodes::node::{Drain, Node, Problem};
-use crate::nodes::pools::Placement;
+use crate::nodes::{Drain, Node, Placement, Problem};
 use basalt_desired::{IntegrityReport, ReplicaRole};
 use basalt_ids::{ReplicaId, SetVersion};
 

@@ -1,13 +1,9 @@
 //! Replicas of volumes and snapshots, and the policies for them
 //! (docs/internals/control-plane-replication.md).
 
-use crate::data::replica_view::ReplicaView;
-use crate::data::sufficiency::{Need, suffices};
-use crate::data::volume::{VolumeHealth, VolumeObserved};
+use super::{Need, ReplicaView, VolumeHealth, VolumeObserved, suffices};
 use crate::ids::{Bytes, Epoch, NodeName, RunningTime, VolumeName};
-use crate::nodes::Nodes;
-use crate::nodes::node::Problem;
-use crate::nodes::pools::{NoFit, Placement};
+use crate::nodes::{NoFit, Nodes, Placement, Problem};
 use crate::refusal_kind::RefusalKind;
 use basalt_desired::{
     AttachedHosts, DesiredReplica, MirrorPhase, MirrorReport, ReplicaReport, ReplicaRole, StoredSet,

@@ -1,7 +1,6 @@
 //! Reservations of hosts that outlive the daemon that serves the volume (`docs/reference/reservations.md`).
 
-use crate::data::Data;
-use crate::data::volume::Lifecycle;
+use super::{Data, Lifecycle};
 use crate::ids::{Epoch, InstanceId, NodeName, VolumeId};
 use basalt_desired::Reservation;
 use serde::{Deserialize, Serialize};

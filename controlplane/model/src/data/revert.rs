@@ -1,8 +1,7 @@
 //! Reverts: a volume is exchanged for a restore of one of its snapshots, and is kept so that the exchange can
 //! be taken back (docs/internals/revert.md).
 
-use crate::data::Data;
-use crate::data::volume::{Lifecycle, Volume, VolumeState};
+use super::{Data, Lifecycle, Volume, VolumeState};
 use crate::ids::{SnapshotName, VolumeId, VolumeName};
 use crate::refusal_kind::RefusalKind;
 use serde::{Deserialize, Serialize};

@@ -3,15 +3,13 @@
 //! On its node a snapshot is a volume that is never served: it is requested, reported and deleted like one,
 //! under an id from the same space.
 
-use crate::data::import::Import;
-use crate::data::integrity::{Integrity, is_default};
-use crate::data::replication::Replication;
-use crate::data::volume::{Lifecycle, VolumeIdentity, VolumeObserved, VolumeState};
+use super::{
+    Import, Integrity, Lifecycle, Replication, VolumeIdentity, VolumeObserved, VolumeState, is_default,
+};
 use crate::ids::{
     Bytes, Epoch, NodeName, ObjectUid, Revision, SnapshotName, Timestamp, VolumeId, VolumeName,
 };
-use crate::nodes::pools::{Demand, Placement};
-use crate::nodes::space::CommittedSpace;
+use crate::nodes::{CommittedSpace, Demand, Placement};
 use basalt_desired::VolumePolicy;
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};

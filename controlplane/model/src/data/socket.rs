@@ -1,9 +1,8 @@
 //! Sockets for virtual machines: attachments whose host is a daemon (docs/internals/attachments.md).
 
-use crate::data::volume::Volume;
+use super::Volume;
 use crate::ids::{NodeName, VolumeId};
-use crate::nodes::Nodes;
-use crate::nodes::node::{Node, Problem, SocketObserved};
+use crate::nodes::{Node, Nodes, Problem, SocketObserved};
 use basalt_desired::SocketProtocol;
 use std::collections::BTreeMap;
 

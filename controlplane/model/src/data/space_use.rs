@@ -3,9 +3,9 @@
 //! A pool charges each chunk once, to the oldest volume or snapshot that holds it. So the charges in a pool
 //! add up to its use, and a volume with its snapshots takes the sum of their charges.
 
-use crate::data::Data;
+use super::Data;
 use crate::ids::{Bytes, NodeName, VolumeId};
-use crate::nodes::pools::Placement;
+use crate::nodes::Placement;
 use crate::tables::{edit, rename_key};
 use basalt_desired::SpaceReport;
 use std::collections::BTreeMap;

@@ -3,10 +3,9 @@
 //! Both types hold the settings as one [`PolicyPatch`] (docs/develop/adding-a-volume-setting.md). The raft
 //! log and request digests have its fields among their own, and last.
 
-use crate::data::replication::ReplicaPolicy;
-use crate::data::volume::{AllowedHosts, ReclaimPolicy};
+use super::{AllowedHosts, ReclaimPolicy, ReplicaPolicy};
 use crate::ids::{Bytes, SnapshotName};
-use crate::nodes::pools::{Demand, Selector};
+use crate::nodes::{Demand, Selector};
 use basalt_desired::{PolicyPatch, VolumePolicy};
 use serde::{Deserialize, Serialize};
 

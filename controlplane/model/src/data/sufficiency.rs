@@ -3,7 +3,7 @@
 //! A caller names its [`Need`], and the replicas that it counts on. No caller may assume that one in-sync
 //! replica is a whole copy: only [`suffices`] knows that.
 
-use crate::data::replica_view::ReplicaView;
+use super::ReplicaView;
 
 /// Purpose for which replicas must suffice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,22 +1,14 @@
 //! Volumes: specification, identity and last report.
 
-use crate::data::attachment::Attachments;
-use crate::data::integrity::Integrity;
-use crate::data::recorded_claim::RecordedClaim;
-use crate::data::replication::Replication;
-use crate::data::revert::Reverts;
+use super::{Attachments, Integrity, RecordedClaim, Replication, Reverts, VolumeSpec};
 use crate::ids::{Bytes, Epoch, HostNqn, NodeName, ObjectUid, Revision, Timestamp, VolumeId, VolumeName};
-use crate::nodes::node::{Problem, SocketObserved, Tombstone};
-use crate::nodes::pools::{Demand, Placement};
-use crate::nodes::space::CommittedSpace;
+use crate::nodes::{CommittedSpace, Demand, Placement, Problem, SocketObserved, Tombstone};
 use basalt_desired::{IntegrityReport, ReplicaReport};
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use uuid::Uuid;
-
-pub use crate::data::spec::VolumeSpec;
 
 /// A volume that a user asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

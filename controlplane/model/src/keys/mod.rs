@@ -4,8 +4,7 @@
 //! wrap. The operator's key service does all work with the key store, and reports each step by a
 //! [`KeyChange`]. A key outlives its family until it is destroyed on explicit order.
 
-use crate::data::Data;
-use crate::data::volume::Volume;
+use crate::data::{Data, Volume};
 use crate::ids::{NodeName, Revision, Timestamp, VolumeId};
 use crate::refusal_kind::RefusalKind;
 use basalt_clock::planted;

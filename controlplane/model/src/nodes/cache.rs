@@ -3,10 +3,8 @@
 //! A write-back cache that fails with dirty data takes its pool with it. Data without a second replica is
 //! therefore kept off such a pool, unless the pool's specification allows it.
 
+use super::{Node, NodeSpec, Nodes, Placement, PoolSpec, Problem};
 use crate::ids::{Bytes, DiskPath, InvalidName, PoolName};
-use crate::nodes::Nodes;
-use crate::nodes::node::{Node, NodeSpec, PoolSpec, Problem};
-use crate::nodes::pools::Placement;
 use crate::refusal_kind::RefusalKind;
 use basalt_desired::{CacheMode, CacheState, DesiredCache, DiskDriver, NvmeName};
 use serde::{Deserialize, Serialize};

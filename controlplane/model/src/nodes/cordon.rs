@@ -1,8 +1,7 @@
 //! Cordons of Kubernetes nodes, and their way to a release (docs/internals/drains.md).
 
+use super::{Nodes, Problem};
 use crate::ids::{MemberId, NodeName};
-use crate::nodes::Nodes;
-use crate::nodes::node::Problem;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

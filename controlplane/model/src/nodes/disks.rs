@@ -1,9 +1,7 @@
 //! Evacuations of pools whose disks are failing, and replacements of disks (docs/internals/balance.md).
 
+use super::{DiskObserved, Node, NodeSpec, Nodes, Placement, Problem, release_0_3};
 use crate::ids::{DiskPath, PoolId, PoolName};
-use crate::nodes::node::{DiskObserved, Node, NodeSpec, Problem};
-use crate::nodes::pools::Placement;
-use crate::nodes::{Nodes, release_0_3};
 use basalt_desired::{DiskHealth, PoolHealth, Reason, Renewal};
 use serde::{Deserialize, Serialize};
 

@@ -1,19 +1,25 @@
 //! The room of nodes: storage nodes with their pools and disks, and the cordons of machines.
 
-pub mod cordon;
-pub mod disks;
-pub mod node;
+mod cache;
+mod cordon;
+mod disks;
+mod node;
+mod pools;
+mod release_0_3;
 pub mod space;
 
-pub(crate) mod cache;
-pub(crate) mod pools;
-
-mod release_0_3;
+pub use cache::{CacheObserved, CacheRefusal, CacheSpec};
+pub(crate) use cordon::CordonTransition;
+pub use cordon::{Cordon, CordonPhase, CordonRequest, CordonReview, DrainPolicy, Presence};
+pub use disks::{DiskSign, Evacuation, EvacuationStage, Replacement, ReplacementStage};
+pub use node::{
+    AllocationUnit, DiskObserved, Drain, Liveness, Node, NodeObserved, NodeSpec, PoolObserved, PoolSpec,
+    Problem, SocketObserved, Tombstone,
+};
+pub use pools::{Demand, NoFit, Placement, Selector};
+pub use space::{CommittedSpace, OverProvisioning, Room};
 
 use crate::ids::{NodeName, PoolName};
-use crate::nodes::cordon::Cordon;
-use crate::nodes::node::{Drain, Node};
-use crate::nodes::pools::{Placement, Selector};
 use serde::Serialize;
 use std::collections::BTreeMap;
 

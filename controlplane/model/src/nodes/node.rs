@@ -1,12 +1,10 @@
 //! Storage nodes: specification and last report.
 
+use super::{CacheObserved, CacheSpec, Evacuation, OverProvisioning, Replacement};
 use crate::ids::{
     BootId, Bytes, ClusterId, DiskPath, Incarnation, InstanceId, NodeName, ObjectUid, PoolId, PoolName,
     Revision, Timestamp, VolumeId,
 };
-use crate::nodes::cache::{CacheObserved, CacheSpec};
-use crate::nodes::disks::{Evacuation, Replacement};
-use crate::nodes::space::OverProvisioning;
 use basalt_desired::{
     Cores, DiskDriver, DiskHealth, Listener, NvmeReport, PoolHealth, Reason, SocketProtocol, Transport,
     UnlistedReplica, VacantDisk,

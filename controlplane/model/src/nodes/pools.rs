@@ -1,8 +1,7 @@
 //! Pools as others name them: one pool, a choice of pools, a demand for space, and why no pool fits.
 
+use super::{CommittedSpace, PoolSpec, Room};
 use crate::ids::{Bytes, NodeName, PoolName};
-use crate::nodes::node::PoolSpec;
-use crate::nodes::space::{CommittedSpace, Room};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;

@@ -3,7 +3,7 @@
 //! A report is stored as it came, so that members of both releases hold the same state. It is converted where
 //! it is read. A leader of 0.3.0 takes `DiskFull` for no sign of failure, so that reason needs no level.
 
-use crate::nodes::node::Problem;
+use super::Problem;
 use basalt_desired::Reason;
 
 /// Words by which those daemons mark the errors of a disk that has no space below it.

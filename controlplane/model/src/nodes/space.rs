@@ -5,8 +5,8 @@
 //! full, it is their first writes that are refused, and nothing that a thick volume was given.
 //! `docs/decisions/0050` says why the rules are these.
 
+use super::PoolObserved;
 use crate::ids::Bytes;
-use crate::nodes::node::PoolObserved;
 use basalt_desired::checksum_table_bytes;
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,8 @@
 //! Moves of a rebalance with their progress, and the cluster's policies for placement.
 
-use crate::data::replication::RepairPolicy;
+use crate::data::RepairPolicy;
 use crate::ids::{Bytes, NodeName, Revision, Timestamp, VolumeId, VolumeName};
-use crate::nodes::pools::Placement;
+use crate::nodes::Placement;
 use crate::refusal_kind::RefusalKind;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

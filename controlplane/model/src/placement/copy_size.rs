@@ -4,11 +4,10 @@
 //! A volume with its snapshots takes the sum of their charges (`space_use.rs`). A clone's charge leaves out
 //! the data that it shares, and a new replica has no charge yet. Then the mapped bytes give bounds.
 
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::Volume;
+use super::Pools;
+use crate::data::{Snapshot, Volume};
 use crate::ids::{Bytes, VolumeId};
-use crate::nodes::pools::Placement;
-use crate::placement::Pools;
+use crate::nodes::Placement;
 use std::collections::BTreeMap;
 
 /// Data that a new replica adds to a pool beyond its claim. A thick replica adds none: its claim is a

@@ -1,17 +1,19 @@
 //! The room of placement: the cluster's policies, and the choice of the pool for a new volume or replica.
 
-pub(crate) mod balance;
-pub(crate) mod copy_size;
+mod balance;
+mod copy_size;
 
-use crate::data::Data;
-use crate::data::spec::VolumeSpec;
-use crate::data::volume::Volume;
+pub(crate) use balance::{Balance, Policies, Rebalance};
+pub use balance::{
+    BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, RebalanceView,
+};
+pub(crate) use copy_size::{Arrivals, CopySize};
+
+use crate::data::{Data, Volume, VolumeSpec};
 use crate::ids::{Bytes, NodeName, PoolName};
-use crate::nodes::Nodes;
-use crate::nodes::node::{Node, PoolObserved, PoolSpec};
-use crate::nodes::pools::{Demand, NoFit, Placement, Selector};
-use crate::nodes::space::{self, CommittedSpace, Room};
-use crate::placement::copy_size::{Arrivals, CopySize};
+use crate::nodes::{
+    CommittedSpace, Demand, NoFit, Node, Nodes, Placement, PoolObserved, PoolSpec, Room, Selector, space,
+};
 use basalt_desired::PoolHealth;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,10 +8,10 @@ mod nodes;
 mod volumes;
 
 use crate::command::FeatureLevel;
+use crate::data::LinkKey;
 use crate::data::merge::Evidence;
-use crate::data::replication::LinkKey;
 use crate::ids::{ClusterId, Incarnation, InvalidName, NodeName, Revision, Timestamp, VolumeId};
-use crate::nodes::node::{NodeSpec, PoolSpec};
+use crate::nodes::{NodeSpec, PoolSpec};
 use crate::state::State;
 use basalt_desired::NamedDisks;
 use serde::{Deserialize, Serialize};

@@ -3,9 +3,7 @@
 use super::{Recovery, RecoveryError};
 use crate::data::merge::Evidence;
 use crate::ids::{DiskPath, InvalidName, NodeName, PoolName};
-use crate::nodes::cache::CacheSpec;
-use crate::nodes::node::{AllocationUnit, Node, NodeSpec, PoolSpec};
-use crate::nodes::space::OverProvisioning;
+use crate::nodes::{AllocationUnit, CacheSpec, Node, NodeSpec, OverProvisioning, PoolSpec};
 use basalt_desired::{Cores, DesiredNode, Inventory};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

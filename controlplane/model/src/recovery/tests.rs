@@ -2,10 +2,9 @@
 
 use super::*;
 use crate::command::{Body, Command};
-use crate::data::spec::tests::full_policy;
-use crate::data::volume::Lifecycle;
+use crate::data::{Lifecycle, full_policy};
 use crate::ids::{Epoch, PoolId};
-use crate::nodes::node::PoolSpec;
+use crate::nodes::PoolSpec;
 use basalt_desired::{
     AttachedHost, Cores, FoundCopy, FoundKind, FoundPool, FoundReplica, Listener, Provision, Reservation,
     Transport,

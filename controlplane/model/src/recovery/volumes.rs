@@ -1,21 +1,17 @@
 //! Volumes and snapshots of a recovered state.
 
 use super::{Item, Recovery, RecoveryOutcome};
-use crate::data::attachment::{Attachment, Attachments};
-use crate::data::dataset::Dataset;
-use crate::data::import::Import;
 use crate::data::merge::{Evidence, Place, Role};
-use crate::data::replication::{LinkKey, Links, Replica, Replication, Stage};
-use crate::data::snapshot::Snapshot;
-use crate::data::spec::VolumeSpec;
-use crate::data::sufficiency::Need;
-use crate::data::volume::{Lifecycle, ReclaimPolicy, Volume, VolumeIdentity, VolumeState};
+use crate::data::{
+    Attachment, Attachments, Dataset, Import, Lifecycle, LinkKey, Links, Need, ReclaimPolicy, Replica,
+    Replication, Snapshot, Stage, Volume, VolumeIdentity, VolumeSpec, VolumeState,
+};
 use crate::ids::{
     Bytes, Epoch, HostId, HostNqn, InvalidName, NodeName, ObjectUid, PoolName, Revision, SnapshotName,
     VolumeName,
 };
 use crate::keys::{Key, KeyStage};
-use crate::nodes::pools::Placement;
+use crate::nodes::Placement;
 use crate::trash::Retention;
 use basalt_clock::planted;
 use basalt_desired::{Content, FoundCopy, FoundKind, Provision, ReplicaRole, Reservation, VolumePolicy};

@@ -1,10 +1,8 @@
 //! Decisions of the scheduler, in the form in which the raft log stores them.
 
-use crate::data::dataset::DatasetRef;
-use crate::data::replication::{LinkKey, Links};
+use crate::data::{DatasetRef, LinkKey, Links};
 use crate::ids::{Epoch, NodeName, VolumeId};
-use crate::nodes::node::Problem;
-use crate::nodes::pools::Placement;
+use crate::nodes::{Placement, Problem};
 use crate::state::State;
 use basalt_desired::ReplicaRole;
 use basalt_ids::{ReplicaId, SetVersion};

@@ -4,12 +4,9 @@
 //! emptied at a time, and none begins while many disks look bad, because a common cause is likelier then.
 
 use super::survey::Action;
-use crate::data::replication::Replication;
-use crate::data::volume::VolumeState;
+use crate::data::{Replication, VolumeState};
 use crate::ids::DiskPath;
-use crate::nodes::disks::{DiskSign, Evacuation, EvacuationStage};
-use crate::nodes::node::Node;
-use crate::nodes::pools::Placement;
+use crate::nodes::{DiskSign, Evacuation, EvacuationStage, Node, Placement};
 use crate::state::State;
 use basalt_clock::mark;
 use std::collections::BTreeMap;

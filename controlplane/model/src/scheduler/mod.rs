@@ -66,13 +66,10 @@ pub use survey::Actions;
 pub(crate) use target::missing_host;
 
 use crate::compose::{new_id, new_key};
-use crate::data::replication::{Links, Replication};
+use crate::data::{Links, Replication};
 use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
-use crate::nodes::node::PoolSpec;
-use crate::nodes::pools::Placement;
-use crate::nodes::space::CommittedSpace;
-use crate::placement::Service;
-use crate::placement::copy_size::Arrivals;
+use crate::nodes::{CommittedSpace, Placement, PoolSpec};
+use crate::placement::{Arrivals, Service};
 use crate::state::{Change, State};
 use basalt_clock::Random;
 use origins::PlannedCopies;

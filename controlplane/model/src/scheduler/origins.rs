@@ -4,11 +4,10 @@
 
 use super::{Review, Step};
 use crate::compose::new_key;
-use crate::data::snapshot::Snapshot;
+use crate::data::Snapshot;
 use crate::ids::{Bytes, VolumeId};
-use crate::nodes::pools::Placement;
-use crate::nodes::space;
-use crate::placement::copy_size::CopySize;
+use crate::nodes::{Placement, space};
+use crate::placement::CopySize;
 use basalt_ids::ReplicaId;
 use std::collections::BTreeSet;
 

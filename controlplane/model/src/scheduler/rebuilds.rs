@@ -2,13 +2,9 @@
 
 use super::timers::Condition;
 use super::{Decision, Review, Step};
-use crate::data::index::RebuildSide;
-use crate::data::replication::Replica;
-use crate::data::sufficiency::Need;
-use crate::data::volume::Volume;
+use crate::data::{Need, RebuildSide, Replica, Volume};
 use crate::ids::{NodeName, Revision, VolumeId};
-use crate::nodes::pools::Demand;
-use crate::nodes::space;
+use crate::nodes::{Demand, space};
 use crate::state::State;
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;

@@ -9,9 +9,9 @@
 
 use super::{Decision, Review, Step};
 use crate::compose::new_key;
-use crate::data::replication::{Replica, Replication};
+use crate::data::{Replica, Replication};
 use crate::ids::{NodeName, VolumeId};
-use crate::nodes::node::Problem;
+use crate::nodes::Problem;
 use crate::state::State;
 use basalt_clock::Random;
 use std::collections::BTreeSet;

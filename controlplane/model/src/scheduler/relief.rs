@@ -7,12 +7,9 @@
 use super::Review;
 use super::repair::Goal;
 use super::timers::Condition;
-use crate::data::replication::Replica;
-use crate::data::volume::Volume;
+use crate::data::{Replica, Volume};
 use crate::ids::{Bytes, NodeName, PoolName};
-use crate::nodes::node::Problem;
-use crate::nodes::pools::Placement;
-use crate::nodes::space;
+use crate::nodes::{Placement, Problem, space};
 use crate::placement::Spread;
 use crate::state::State;
 use basalt_clock::mark;

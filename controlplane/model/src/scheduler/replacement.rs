@@ -7,14 +7,8 @@
 
 use super::Review;
 use super::survey::Action;
-use crate::data::dataset::DatasetRef;
-use crate::data::replication::Replica;
-use crate::data::snapshot::Snapshot;
-use crate::data::sufficiency::Need;
-use crate::data::volume::Volume;
-use crate::nodes::disks::ReplacementStage;
-use crate::nodes::node::Node;
-use crate::nodes::pools::Placement;
+use crate::data::{DatasetRef, Need, Replica, Snapshot, Volume};
+use crate::nodes::{Node, Placement, ReplacementStage};
 use crate::state::State;
 use crate::trash::Trashed;
 use basalt_desired::ReplicaRole;

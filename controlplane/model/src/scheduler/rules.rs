@@ -1,16 +1,12 @@
 //! Rules for the steps of the scheduler. `apply` checks each step against them again.
 
 use crate::data::merge::GENERATION_JUMP;
-use crate::data::replication::{Replica, Replication, Stage};
-use crate::data::snapshot::Snapshot;
-use crate::data::sufficiency::Need;
-use crate::data::volume::{Volume, VolumeHealth, VolumeObserved};
+use crate::data::{Need, Replica, Replication, Snapshot, Stage, Volume, VolumeHealth, VolumeObserved};
 use crate::ids::{NodeName, PoolName, VolumeId};
-use crate::nodes::pools::Placement;
-use crate::nodes::space::CommittedSpace;
+use crate::nodes::{CommittedSpace, Placement};
 use crate::placement::tears;
 use crate::state::State;
-use crate::trash::dropped::Dropped;
+use crate::trash::Dropped;
 use basalt_desired::{ReplicaRole, UnlistedReplica};
 use basalt_ids::ReplicaId;
 

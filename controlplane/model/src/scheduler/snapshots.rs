@@ -4,12 +4,8 @@
 
 use super::repair::Goal;
 use super::{Review, Step};
-use crate::data::replication::{Replica, Replication};
-use crate::data::snapshot::Snapshot;
-use crate::data::sufficiency::Need;
-use crate::data::volume::Volume;
-use crate::nodes::node::Problem;
-use crate::nodes::pools::{Placement, Selector};
+use crate::data::{Need, Replica, Replication, Snapshot, Volume};
+use crate::nodes::{Placement, Problem, Selector};
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 use std::time::Duration;

@@ -15,10 +15,9 @@
 
 use super::timers::{Condition, back_off};
 use super::{Review, Step};
-use crate::data::replication::{Replica, Stage};
-use crate::data::volume::Volume;
+use crate::data::{Replica, Stage, Volume};
 use crate::ids::Epoch;
-use crate::nodes::node::{Drain, Problem};
+use crate::nodes::{Drain, Problem};
 use basalt_clock::mark;
 use basalt_desired::{MirrorPhase, ReplicaRole};
 use basalt_ids::ReplicaId;

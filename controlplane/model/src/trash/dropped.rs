@@ -1,8 +1,8 @@
 //! Tombstones of replicas, which stay until their nodes confirm them.
 
-use crate::data::snapshot::Snapshot;
+use crate::data::Snapshot;
 use crate::ids::{NodeName, PoolName, VolumeId};
-use crate::nodes::node::Tombstone;
+use crate::nodes::Tombstone;
 use crate::tables::{edit, rename_key};
 use basalt_ids::ReplicaId;
 use serde::{Deserialize, Serialize};

@@ -5,15 +5,13 @@
 //! otherwise it is purged when its time is over. That time is running time, which leaders count and commit,
 //! so that no clock that jumps purges anything.
 
-pub(crate) mod dropped;
+mod dropped;
 
-use crate::data::dataset::Dataset;
-use crate::data::replica_set::ReplicaSet;
-use crate::data::spec::VolumeSpec;
-use crate::data::volume::Volume;
+pub(crate) use dropped::{Dropped, DroppedReplicas};
+
+use crate::data::{Dataset, ReplicaSet, Volume, VolumeSpec};
 use crate::ids::{Bytes, NodeName, PoolName, Revision, RunningTime, Timestamp, VolumeId, VolumeName};
-use crate::nodes::node::Tombstone;
-use crate::nodes::pools::Placement;
+use crate::nodes::{Placement, Tombstone};
 use crate::refusal_kind::RefusalKind;
 use crate::tables::edit;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Evidence: all that nodes and objects say about one volume or snapshot.
 
 use super::provenance::{Facts, Role};
-use crate::data::spec::VolumeSpec;
+use crate::data::VolumeSpec;
 use crate::ids::{Bytes, HostNqn, InvalidName, NodeName, ObjectUid, PoolName, VolumeId};
 use basalt_desired::{
     Content, DesiredNode, DesiredReplica, DesiredReplication, DesiredVolume, FoundCopy, FoundKind,

@@ -1,7 +1,8 @@
 //! Decisions about what the control plane learns from the disks (docs/internals/newer-disks.md).
 //!
 //! Each fact has a counter that only rises, and the record with the highest counter wins. This module only
-//! decides. `recovery` writes the results into an empty state, and `apply` into a running one.
+//! decides. `recovery` writes the results into an empty state, and `apply` into a running one. Two decisions
+//! need other rooms too: `State::lags` and `State::unlisted`.
 
 mod evidence;
 mod provenance;
@@ -12,8 +13,7 @@ pub(crate) use evidence::{Evidence, Place};
 pub(crate) use provenance::{Facts, Role};
 pub(crate) use sets::{check_choice, check_newest};
 
-use crate::data::revert::Reverts;
-use crate::data::volume::{Lifecycle, Volume};
+use crate::data::{Lifecycle, Reverts, Volume};
 use basalt_clock::planted;
 use basalt_desired::Reservation;
 

@@ -1,10 +1,7 @@
 //! Facts about a volume or snapshot that its nodes store with the data, so that they outlive the control
 //! plane (docs/internals/newer-disks.md).
 
-use crate::data::Data;
-use crate::data::revert::Reverts;
-use crate::data::snapshot::Snapshot;
-use crate::data::volume::{AllowedHosts, Lifecycle, Volume};
+use crate::data::{AllowedHosts, Data, Lifecycle, Reverts, Snapshot, Volume};
 use crate::ids::{ObjectUid, Timestamp, VolumeId, VolumeName};
 use basalt_ids::Provenance;
 use serde::{Deserialize, Serialize};
@@ -105,7 +102,7 @@ impl Data {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data::revert::{RevertAction, RevertRequest};
+    use crate::data::{RevertAction, RevertRequest};
 
     fn facts(snapshot: &str, uid: &str, earlier: usize) -> Facts {
         let id = VolumeId::from_bytes([1; 16]);

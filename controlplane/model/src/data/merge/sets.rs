@@ -6,10 +6,9 @@
 //! them as a member, and that would have stored it.
 
 use super::Evidence;
-use crate::data::replication::{Replica, Replication, Stage};
-use crate::data::volume::{Lifecycle, Volume, VolumeHealth, VolumeObserved};
+use crate::data::{Lifecycle, Replica, Replication, Stage, Volume, VolumeHealth, VolumeObserved};
 use crate::ids::{Epoch, NodeName};
-use crate::nodes::pools::Placement;
+use crate::nodes::Placement;
 use basalt_clock::planted;
 use basalt_desired::{FoundCopy, FoundKind, HostAccess, Reason, ReplicaRole, StoredSet};
 use basalt_ids::{ReplicaId, SetVersion};
