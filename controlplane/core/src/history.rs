@@ -74,7 +74,9 @@ fn kind_of(state: &State, change: &Change) -> Option<EventKind> {
         Change::Cluster | Change::Member(_) | Change::MemberRemoved(_) => EventKind::Cluster,
         Change::Node(name) => EventKind::Node(Arc::new(state.nodes().get(name)?.clone())),
         Change::NodeRemoved(name) => EventKind::NodeRemoved(name.clone()),
-        Change::Desired(_) => return None,
+        Change::Desired(_) | Change::Trash(_) | Change::Key(_) | Change::Cordon(_) | Change::Balance => {
+            return None;
+        }
         Change::Volume(id) => EventKind::Volume(Arc::new(state.volumes().get(id)?.clone())),
         Change::Snapshot(id) => EventKind::Snapshot(Arc::new(state.snapshots().get(id)?.clone())),
         Change::SnapshotRemoved(id, name) => EventKind::SnapshotRemoved { id: *id, name: name.clone() },

@@ -562,7 +562,12 @@ impl<D: Disk> Member<D> {
                     }
                 }
                 Change::VolumeRemoved(id, _) | Change::SnapshotRemoved(id, _) => self.sessions.forget(*id),
-                Change::Member(_) | Change::MemberRemoved(_) => {}
+                Change::Member(_)
+                | Change::MemberRemoved(_)
+                | Change::Trash(_)
+                | Change::Key(_)
+                | Change::Cordon(_)
+                | Change::Balance => {}
             }
         }
     }

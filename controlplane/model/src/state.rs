@@ -108,7 +108,7 @@ pub struct Outcome {
 /// Change to the state.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
-    /// Change of the identity, incarnation or feature level.
+    /// Change of the identity, incarnation, feature level, repair policy or retention.
     Cluster,
     /// Member that was added or changed.
     Member(MemberId),
@@ -128,6 +128,14 @@ pub enum Change {
     Snapshot(VolumeId),
     /// Snapshot that is gone.
     SnapshotRemoved(VolumeId, SnapshotName),
+    /// Entry of the trash that was added, changed or removed. The passing of its time is no change.
+    Trash(VolumeId),
+    /// Key that was added, changed or removed.
+    Key(KeyId),
+    /// Machine whose cordon was set, changed or removed.
+    Cordon(NodeName),
+    /// Change of the rebalance, or of the switch for evacuations.
+    Balance,
 }
 
 impl Default for State {

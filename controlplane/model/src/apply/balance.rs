@@ -9,6 +9,7 @@ use crate::nodes::{Drain, EvacuationStage, Node, Placement, Problem, Replacement
 use crate::placement::{BalanceRefusal, BalanceRequest, Move, MoveKind, MoveStage, Rebalance};
 use crate::refusal::Refusal;
 use crate::scheduler::{Action, Actions};
+use crate::state::Change;
 use basalt_clock::mark;
 use std::collections::BTreeMap;
 
@@ -29,6 +30,7 @@ impl Applier<'_> {
                     return Err(BalanceRefusal::Running.into());
                 }
                 let rebalance = Rebalance::new(self.revision, self.command.issued_at, moves, *bandwidth);
+                self.changes.push(Change::Balance);
                 self.state.policies.start_rebalance(rebalance);
             }
             BalanceRequest::Cancel => {
@@ -36,6 +38,7 @@ impl Applier<'_> {
                 (0..count).for_each(|position| self.set_stage(position, MoveStage::Cancelled));
             }
             BalanceRequest::EvacuateDisks(on) => {
+                self.changes.push(Change::Balance);
                 self.state.policies.set_evacuates_disks(*on);
                 let ended = self.state.nodes().values().filter(|node| !on && !node.evacuations.is_empty());
                 for name in ended.map(|node| node.name.clone()).collect::<Vec<_>>() {
@@ -142,6 +145,7 @@ impl Applier<'_> {
 
     /// Sets the stage of a move that is not final.
     fn set_stage(&mut self, position: usize, stage: MoveStage) {
+        self.changes.push(Change::Balance);
         if let Some(id) = self.state.policies.set_stage(position, stage) {
             // The ranking of the replicas and their bandwidth depend on the move.
             self.touch_volume(id, |_| ());

@@ -5,7 +5,7 @@ use crate::command::Receipt;
 use crate::ids::NodeName;
 use crate::nodes::{Cordon, CordonPhase, CordonRequest, CordonReview, CordonTransition, Problem};
 use crate::refusal::{Limited, Refusal};
-use crate::state::State;
+use crate::state::{Change, State};
 
 /// Maximum number of cordons: each member may have a machine of its own. Further ones are refused.
 const CORDONS_MAX: usize = State::MAX_NODES + State::MAX_MEMBERS;
@@ -80,6 +80,7 @@ impl Applier<'_> {
         if self.state.cordons().get(node).map(effect) != cordon.as_ref().map(effect) {
             self.touch_node(node, |_| ());
         }
+        self.changes.push(Change::Cordon(node.clone()));
         self.state.nodes.set_cordon(node, cordon);
     }
 }

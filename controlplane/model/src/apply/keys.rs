@@ -4,6 +4,7 @@ use super::Applier;
 use crate::command::{CreateVolume, Receipt};
 use crate::keys::{Key, KeyChange, KeyRefusal, KeyStage};
 use crate::refusal::Refusal;
+use crate::state::Change;
 use basalt_clock::{mark, planted};
 use basalt_ids::{KeyCheck, KeyId, WrappedKey};
 
@@ -22,6 +23,7 @@ impl Applier<'_> {
 
     /// Lists the key of a new volume or import, unless its family exists.
     pub(super) fn add_key(&mut self, id: KeyId, imported: Option<KeyCheck>) {
+        self.changes.push(Change::Key(id));
         self.state.keys.create(id, imported, self.command.issued_at, self.revision);
     }
 
@@ -45,11 +47,13 @@ impl Applier<'_> {
             }
             (KeyChange::Retired(version), KeyStage::Retiring) if *version == key.version() => KeyStage::Ready,
             (KeyChange::Destroyed, KeyStage::Destroying) => {
+                self.changes.push(Change::Key(id));
                 self.state.keys.remove(id);
                 return Ok(Receipt::Done);
             }
             (_, stage) => return Err(KeyRefusal::Stage(id, stage).into()),
         };
+        self.changes.push(Change::Key(id));
         self.state.keys.insert(id, key);
         Ok(Receipt::Done)
     }
@@ -66,6 +70,7 @@ impl Applier<'_> {
         if key.stage != KeyStage::Destroying {
             key.stage = KeyStage::Retiring;
         }
+        self.changes.push(Change::Key(stored.id));
         self.state.keys.insert(stored.id, key);
     }
 

@@ -6,6 +6,7 @@ use crate::data::{LinkKey, Links};
 use crate::ids::{VolumeId, VolumeName};
 use crate::nodes::Problem;
 use crate::refusal::Refusal;
+use crate::state::Change;
 use basalt_clock::{mark, planted};
 
 impl Applier<'_> {
@@ -22,6 +23,7 @@ impl Applier<'_> {
             }
             None => {
                 self.state.trash.expire_link_keys();
+                self.state.trash.entries().keys().for_each(|id| self.changes.push(Change::Trash(*id)));
                 self.state.volumes().keys().chain(self.state.snapshots().keys()).copied().collect()
             }
         };

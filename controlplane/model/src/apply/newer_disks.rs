@@ -53,7 +53,7 @@ impl Applier<'_> {
     /// and a snapshot if its owner is unknown or its name is taken.
     fn revive(&mut self, evidence: &Evidence<'_>) {
         let id = evidence.id;
-        let Some(entry) = self.state.trash.take(id) else { return };
+        let Some(entry) = self.take_from_trash(id) else { return };
         match entry.data {
             Dataset::Volume(volume) => {
                 let volume = Volume { lifecycle: Lifecycle::Released, ..*volume };

@@ -13,6 +13,7 @@ use crate::data::{DatasetMut, Lifecycle, VolumeObserved};
 use crate::ids::{NodeName, PoolName, VolumeId};
 use crate::nodes::Node;
 use crate::refusal::Refusal;
+use crate::state::Change;
 use crate::tables::rename_key;
 use crate::trash::Trashed;
 use serde::{Deserialize, Serialize};
@@ -71,6 +72,7 @@ impl Applier<'_> {
         self.state.data.rename_in_space(from, to);
         let trashed: Vec<VolumeId> = self.state.trash.on(from).map(Trashed::id).collect();
         for id in trashed {
+            self.changes.push(Change::Trash(id));
             self.state.trash.edit(id, |entry| rename.trashed(entry));
         }
         self.state.dropped.rename_node(from, to);

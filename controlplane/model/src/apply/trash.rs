@@ -75,6 +75,7 @@ impl Applier<'_> {
 
     fn put_in_trash(&mut self, mut data: Dataset, kept_for: RunningTime) {
         *data.get_mut().generation += 1;
+        self.changes.push(Change::Trash(data.get().id));
         self.state.trash.put(data, self.revision, self.command.issued_at, kept_for);
         if let Some(oldest) = self.state.trash.surplus(OldRule::OldestTrashGoes.holds_at(self.state.level)) {
             self.purge(oldest);
@@ -117,13 +118,14 @@ impl Applier<'_> {
         // even if a recovered cluster does not remember that.
         let (Placement { node, pool }, generation) = (entry.placement().clone(), entry.generation());
         if entry.replicas().mirror().is_some() {
-            let entry = self.state.trash.take(id);
+            let entry = self.take_from_trash(id);
             for placement in entry.iter().flat_map(Trashed::placements) {
                 self.drop_copy(id, generation, placement, None);
             }
             return;
         }
         self.changes.desired(&node);
+        self.changes.push(Change::Trash(id));
         self.state.trash.order(id, Tombstone { cluster, volume: id, generation, node, pool });
     }
 
@@ -144,7 +146,7 @@ impl Applier<'_> {
 
     /// Forgets an entry whose data is gone.
     pub(super) fn remove_trash(&mut self, id: VolumeId) {
-        if let Some(entry) = self.state.trash.take(id) {
+        if let Some(entry) = self.take_from_trash(id) {
             self.changes.desired(&entry.placement().node);
         }
     }
@@ -155,6 +157,7 @@ impl Applier<'_> {
             return self.remove_trash(id);
         }
         self.changes.desired(node);
+        self.changes.push(Change::Trash(id));
         if !self.state.trash.forget_replica(id, node) {
             self.purge(id);
         }
@@ -194,7 +197,10 @@ impl Applier<'_> {
                 basalt_clock::mark!("trash-purged-for-space");
                 self.lose_trash(id, node);
             }
-            false => self.state.trash.observe(id, node, seen.reclaimable),
+            false => {
+                self.state.trash.observe(id, node, seen.reclaimable);
+                self.changes.push(Change::Trash(id));
+            }
         }
     }
 
@@ -212,7 +218,7 @@ impl Applier<'_> {
         let (footprint, displaced) = self.room_to_return(entry, Demand::of(&spec, size))?;
         let (volume, deleted) = (Volume::clone(volume), entry.deleted);
         self.displace(displaced);
-        self.state.trash.take(create.id);
+        self.take_from_trash(create.id);
         self.reset_reservation(create.id, volume.generation + 1);
         let (name, uid, lifecycle) = (create.name.clone(), create.uid.clone(), Lifecycle::Active);
         let volume = Volume { name, uid, lifecycle, spec, footprint, ..volume };
@@ -236,7 +242,7 @@ impl Applier<'_> {
         let (_, displaced) = self.room_to_return(entry, Demand { size, ..snapshot.demand() })?;
         let (snapshot, deleted) = (Snapshot::clone(snapshot), entry.deleted);
         self.displace(displaced);
-        self.state.trash.take(create.id);
+        self.take_from_trash(create.id);
         let (name, uid, lifecycle) = (create.name.clone(), create.uid.clone(), Lifecycle::Active);
         let snapshot = Snapshot { name, uid, lifecycle, ..snapshot };
         self.put_back(Dataset::Snapshot(Box::new(snapshot)), deleted);
@@ -322,6 +328,10 @@ impl Applier<'_> {
             true => Ok(claim),
             false => Err(Refusal::Trash(TrashRefusal::NoRoom { id: entry.id(), node, pool, missing })),
         }
+    }
+
+    pub(super) fn take_from_trash(&mut self, id: VolumeId) -> Option<Trashed> {
+        self.state.trash.take(id).inspect(|_| self.changes.push(Change::Trash(id)))
     }
 }
 

@@ -185,7 +185,13 @@ impl Scheduler {
                     self.responsive.remove(node);
                     self.lasting_pools.remove(node);
                 }
-                Change::Member(_) | Change::MemberRemoved(_) | Change::Desired(_) => {}
+                Change::Member(_)
+                | Change::MemberRemoved(_)
+                | Change::Desired(_)
+                | Change::Trash(_)
+                | Change::Key(_)
+                | Change::Cordon(_)
+                | Change::Balance => {}
             }
         }
     }

@@ -30,7 +30,9 @@ fn logs_have_the_effect_that_they_had_in_release_0_3() {
             continue;
         };
         let (checksums, command) = rest.split_once(' ').unwrap();
+        let before = state.clone();
         let outcome = state.apply(Revision(revision), &Command::decode(&encoded(command)).unwrap());
+        crate::changes::check(&before, &state, &outcome);
         for ((name, part), expected) in PARTS.iter().zip(checksums.split(',')) {
             if !expected.is_empty() {
                 let found = part(&state, &outcome);
