@@ -285,8 +285,8 @@ fn describe<'a>(replicas: impl IntoIterator<Item = &'a Replica>) -> String {
 }
 
 impl Data {
-    /// Recomputes the derived fields of a volume or snapshot, and returns true if they changed. `tell` gets each
-    /// node that gains or loses a socket.
+    /// Recomputes the derived fields of a volume or snapshot, and returns true if they changed. `tell` gets
+    /// each node that gains or loses a socket.
     pub(crate) fn refresh(&mut self, id: VolumeId, nodes: &Nodes, tell: impl FnMut(&NodeName)) -> bool {
         let Some(volume) = self.volumes.get_mut(&id) else {
             return self.snapshots.get_mut(&id).is_some_and(|snapshot| refresh_snapshot(snapshot, nodes));

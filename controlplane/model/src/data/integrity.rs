@@ -324,8 +324,8 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Data {
-    /// Renews the summary of a snapshot with checksums, and returns its volume. With `in_sync_only`, damage that
-    /// other replicas have found is not counted.
+    /// Renews the summary of a snapshot with checksums, and returns its volume. With `in_sync_only`, damage
+    /// that other replicas have found is not counted.
     pub(crate) fn summarize_snapshot(
         &mut self,
         id: VolumeId,

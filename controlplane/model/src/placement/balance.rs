@@ -18,7 +18,7 @@ const SHARE_MIN: u64 = 25 << 20;
 pub enum BalanceRequest {
     /// Starts a rebalance.
     Start {
-        /// Moves of a [`RebalancePlan`].
+        /// Moves of a [`RebalancePlan`](crate::RebalancePlan).
         moves: Vec<Move>,
         /// Limit of all its copies together in bytes per second.
         bandwidth: Option<Bytes>,

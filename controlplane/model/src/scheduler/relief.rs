@@ -16,7 +16,7 @@ use basalt_clock::mark;
 use basalt_ids::ReplicaId;
 use std::time::Duration;
 
-/// Highest usage of the destination of a move. The gap to [`LOW_WATERMARK_PERCENT`] keeps replicas from
+/// Highest usage of the destination of a move. The gap to `LOW_WATERMARK_PERCENT` keeps replicas from
 /// moving back and forth.
 const DESTINATION_PERCENT_MAX: u64 = 75;
 /// Time for which a pool must be nearly full before a move starts. Nodes measure their pools every 15 s.
