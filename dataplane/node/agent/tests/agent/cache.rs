@@ -117,7 +117,7 @@ impl Rig {
     }
 
     /// Lowest bytes of the lead's ro-compat and incompat words, and an import without the cache. The first
-    /// always has 32, the bit of the checksum log.
+    /// always has 32, the bit of the checksum log, and the second 16, that of chunks.
     async fn alone(&self) -> ([u8; 2], Result<Pool, ImportError>) {
         let disks = [self.copy_of("/a").await, self.copy_of("/b").await];
         let sector = Bytes::open(&self.handle, &*disks[0]).read(0, 512).await.unwrap();
@@ -131,19 +131,19 @@ fn the_slow_disks_open_alone_only_after_the_cache_has_drained() {
         let rig = Rig::new(handle, WriteBack).await;
         assert!(rig.change(|_| {}).await.pools[0].cache.as_ref().unwrap().dirty > 0);
         rig.agent.pool("pool").unwrap().outdate_copies().await.unwrap();
-        let ([36, 4], Err(ImportError::Disk(refusal))) = rig.alone().await else {
+        let ([36, 20], Err(ImportError::Disk(refusal))) = rig.alone().await else {
             panic!("it is not refused")
         };
         assert!(matches!(refusal, DiskRefusal::Unusable { source: SuperblockError::DirtyCache, .. }));
 
         rig.set_cache(&["/fast"], WriteThrough).await;
         rig.handle.sleep(Duration::from_secs(3)).await;
-        let ([36, 0], Ok(pool)) = rig.alone().await else { panic!("it is still dirty") };
+        let ([36, 16], Ok(pool)) = rig.alone().await else { panic!("it is still dirty") };
         assert!(matches!(pool.health(), basalt_lvol::PoolHealth::ReadOnly(_)));
 
         rig.set_cache(&[], WriteThrough).await;
         rig.until(None).await;
-        assert_eq!((rig.alone().await.0, holders(&rig.node, "/fast")), ([32, 0], 0));
+        assert_eq!((rig.alone().await.0, holders(&rig.node, "/fast")), ([32, 16], 0));
         let fast = named("fast", &rig.copy_of("/fast").await);
         assert_eq!(examine(&rig.handle, &fast).await.unwrap(), DiskContent::Blank);
         rig.restarted(None).await.expect(3).await;

@@ -70,7 +70,9 @@ fn a_disk_without_space_below_it_has_a_reason_of_its_own() {
         assert_eq!(report.pools[0].disks[0].problem.as_ref().unwrap().reason, Reason::DiskFull);
 
         faults.clear();
-        eventually(&handle, &agent, |report| report.pools[0].disks[0].problem.is_none()).await;
+        bytes.write(0, &[1; 512]).await.unwrap();
+        handle.sleep(Duration::from_secs(60)).await;
+        assert_eq!(agent.report().pools[0].disks[0].problem, None);
     });
 }
 

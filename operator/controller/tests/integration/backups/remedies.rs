@@ -139,8 +139,9 @@ fn fail_backup(rig: &mut Rig, reason: &str, lose_snapshot: fn(&mut Rig)) {
     rig.ask("failed");
     rig.reaches("failed", "StoreUnavailable");
     lose_snapshot(rig);
-    rig.reaches("failed", reason);
+    // Only the store can tell whether the backup was complete by then.
     rig.is_store_down = false;
+    rig.reaches("failed", reason);
 }
 
 /// Makes another backup in place of `failed`.
