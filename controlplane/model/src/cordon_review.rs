@@ -131,17 +131,21 @@ impl<'a> Survey<'a> {
             && !self.state.counts_as_down(name)
     }
 
-    /// Returns the replicas of a volume that stand in, and that its mirror does not ask to drop.
+    /// Returns a test for the replicas of a volume that stand in, and that its mirror does not ask to drop.
+    fn stand_in_test(&self, volume: &'a Volume) -> impl Fn(&Replica) -> bool {
+        let asked = volume.replication.as_ref().and_then(|set| set.asked_by(set.mirror(volume.epoch)?));
+        move |replica: &Replica| asked.is_none_or(|ids| ids.contains(&replica.id)) && self.stands_in(replica)
+    }
+
+    /// Returns the replicas of a volume that pass [`Self::stand_in_test`].
     fn stand_ins(&self, volume: &'a Volume) -> impl Iterator<Item = &'a Replica> {
-        let set = volume.replication.as_ref();
-        let asked = set.and_then(|set| set.asked_by(set.mirror(volume.epoch)?));
-        let replicas = set.into_iter().flat_map(|set| &set.replicas);
-        replicas.filter(move |it| asked.is_none_or(|ids| ids.contains(&it.id)) && self.stands_in(it))
+        let counts = self.stand_in_test(volume);
+        volume.replication.iter().flat_map(|set| &set.replicas).filter(move |replica| counts(replica))
     }
 
     /// Returns true if the replicas that stand in meet a need.
     fn is_covered(&self, volume: &'a Volume, need: Need) -> bool {
-        volume.replicas().suffices(need, |at| self.stand_ins(volume).any(|it| it.placement == *at))
+        volume.replication.as_ref().is_some_and(|set| set.suffices(need, self.stand_in_test(volume)))
     }
 
     /// Returns true if a volume needs its replica on this node.
