@@ -63,7 +63,7 @@ const WRITE_CACHES: &[&str] = &["WriteThrough", "Unsafe"];
 /// spelling of labels is left to the rules of the resource.
 ///
 /// # Errors
-/// Advice for the user.
+/// Advice for the user. The `spec` is then unchanged.
 pub fn set(spec: &mut Value, name: &str, text: &str) -> Result<bool, String> {
     let flag = || text.parse::<bool>().map_err(|_| "write \"true\" or \"false\"");
     let text_if =
@@ -90,12 +90,12 @@ pub fn set(spec: &mut Value, name: &str, text: &str) -> Result<bool, String> {
         "node" => spec["topology"][name] = text_if(NodeName::new(text).is_ok(), "the name of a StorageNode")?,
         "pool" => spec["topology"][name] = text_if(PoolName::new(text).is_ok(), "the name of a pool")?,
         "zone" if text.is_empty() => return Err("name a zone, or leave the parameter out".to_owned()),
-        "zone" => require_label(spec, ZONE_LABEL, text)?,
+        "zone" => require_labels(spec, &[(ZONE_LABEL, text)])?,
         "poolLabels" => {
-            for label in text.split(',') {
-                let (key, value) = label.split_once('=').ok_or("write labels as in tier=nvme,rack=a")?;
-                require_label(spec, key.trim(), value.trim())?;
-            }
+            let pairs = text.split(',').map(|label| label.split_once('='));
+            let labels: Option<Vec<(&str, &str)>> =
+                pairs.map(|pair| pair.map(|(key, value)| (key.trim(), value.trim()))).collect();
+            require_labels(spec, &labels.ok_or("write labels as in tier=nvme,rack=a")?)?;
         }
         _ => return Ok(false),
     }
@@ -170,11 +170,17 @@ fn exact_time(time: RunningTime) -> String {
     if words.parse() == Ok(time) { words } else { format!("{}s", time.0 / 1_000) }
 }
 
-fn require_label(spec: &mut Value, key: &str, value: &str) -> Result<(), String> {
-    match std::mem::replace(&mut spec["topology"]["poolLabels"][key], value.into()).as_str() {
-        Some(other) if other != value => Err(format!("it also asks for {key}={other}: keep one value")),
-        _ => Ok(()),
+/// Adds labels that a pool must have: all of them, or none if a key would get two values.
+fn require_labels(spec: &mut Value, wanted: &[(&str, &str)]) -> Result<(), String> {
+    let mut labels = spec.pointer("/topology/poolLabels").cloned().unwrap_or_default();
+    for &(key, value) in wanted {
+        let former = std::mem::replace(&mut labels[key], value.into());
+        if let Some(other) = former.as_str().filter(|other| *other != value) {
+            return Err(format!("it also asks for {key}={other}: keep one value"));
+        }
     }
+    spec["topology"]["poolLabels"] = labels;
+    Ok(())
 }
 
 fn io_limits(asked: &Limits) -> Result<IoLimits, InvalidSpec> {
@@ -196,5 +202,25 @@ fn scrub_seconds(text: &str) -> Result<u64, InvalidSpec> {
         _ if text == "never" => Ok(0),
         Ok(RunningTime(ms @ 1..)) => Ok(ms / 1000),
         _ => Err(InvalidSpec::Setting("scrubInterval", text.to_owned(), wanted)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_parameter_changes_nothing() {
+        let before = json!({"topology": {"poolLabels": {ZONE_LABEL: "a"}}});
+        for (name, text) in [
+            ("zone", "b"),
+            ("poolLabels", "tier=nvme,rack"),
+            ("poolLabels", "tier=nvme,tier=hdd"),
+            ("replaceAfter", "soon"),
+        ] {
+            let mut spec = before.clone();
+            assert!(set(&mut spec, name, text).is_err(), "{name}: {text}");
+            assert_eq!(spec, before, "{name}: {text}");
+        }
     }
 }
