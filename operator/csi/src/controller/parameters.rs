@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use basalt_crds::replication::Replication;
 use basalt_crds::{Volume, VolumeSpec};
 use basalt_model::Proof;
 use basalt_plan::settings;
@@ -57,6 +58,7 @@ impl Parameters {
         parameters.thin = spec["thin"].as_bool();
         parameters.spec =
             serde_json::from_value(spec).map_err(|error| Status::internal(error.to_string()))?;
+        parameters.spec.replication.take_if(|rules| *rules == Replication::default());
         parameters.attributes = parameters.attributes.with(mutable)?;
         Ok(parameters)
     }
@@ -147,6 +149,11 @@ mod tests {
             expose_to_pods: true,
         };
         assert_eq!(parse(all).unwrap(), expected);
+    }
+
+    #[test]
+    fn default_rules_for_replicas_stay_out_of_the_volume() {
+        assert_eq!(parse(json!({"followPod": "false"})).unwrap().spec.replication, None);
     }
 
     #[test]
