@@ -9,8 +9,11 @@ from ansible.errors import AnsibleActionFail
 from ansible_collections.basalt.storage.plugins.action.kube_images import read_folder
 from ansible_collections.basalt.storage.plugins.module_utils.kube import KubeError, Stuck
 from ansible_collections.basalt.storage.plugins.module_utils.kube_health import (
+    blames_disk,
+    cluster_obstacle,
     node_obstacle,
     operator_obstacle,
+    pod_obstacle,
 )
 from ansible_collections.basalt.storage.plugins.module_utils.kube_members import MOVE, plan_move
 from ansible_collections.basalt.storage.plugins.module_utils.kube_spec import grown, successor
@@ -87,6 +90,19 @@ def test_a_node_is_ready_only_with_its_newest_disk():
     for reason, is_stuck in [("PoolPending", False), ("DiskHoldsForeignData", True)]:
         ready |= {"status": "False", "reason": reason}
         assert isinstance(node_obstacle(node), Stuck) == is_stuck
+        assert blames_disk(node) == is_stuck
+
+
+def test_fields_and_not_messages_say_that_a_release_is_stuck():
+    for reason, is_stuck in [("ImagePullBackOff", True), ("ErrImageNeverPull", True), ("Other", False)]:
+        waiting = {"reason": reason, "message": "no ImagePullBackOff"}
+        status = {"containerStatuses": [{"state": {"waiting": waiting}}]}
+        pod = {"metadata": {"name": "p"}, "spec": {}, "status": status}
+        assert isinstance(pod_obstacle(pod), Stuck) == is_stuck
+    for phase, is_stuck in [("Paused", True), ("Upgrading", False)]:
+        status = {"observedGeneration": 1, "phase": phase}
+        cluster = {"metadata": {"generation": 1}, "spec": {"image": {"tag": "1"}}, "status": status}
+        assert isinstance(cluster_obstacle(cluster, "1"), Stuck) == is_stuck
 
 
 def test_a_release_is_in_effect_only_once_its_own_operator_leads():

@@ -27,6 +27,8 @@ STUCK_REASONS = {
     "NameTaken",
     "OtherCluster",
 }
+# Reasons of a waiting container that need a person (pkg/kubelet/images/types.go of Kubernetes).
+NO_IMAGE = ("ErrImageNeverPull", "ImagePullBackOff")
 
 
 def seconds_of(timestamp: str) -> float:
@@ -35,7 +37,7 @@ def seconds_of(timestamp: str) -> float:
 
 
 def pod_obstacle(pod: Json) -> str | None:
-    """Returns the reason why a pod does not run; none if it runs or has ended."""
+    """Returns the reason why a pod does not run; none if it runs or has ended. A missing image is Stuck."""
     status = pod.get("status", {})
     waiting = [
         it["state"]["waiting"] for it in status.get("containerStatuses", []) if "waiting" in it["state"]
@@ -45,7 +47,8 @@ def pod_obstacle(pod: Json) -> str | None:
     if not causes:
         return None
     place = f" on {pod['spec']['nodeName']}" if "nodeName" in pod["spec"] else ""
-    return f"pod {name_of(pod)}{place}: {causes[0].get('reason')} {causes[0].get('message', '')}".rstrip()
+    text = f"pod {name_of(pod)}{place}: {causes[0].get('reason')} {causes[0].get('message', '')}".rstrip()
+    return Stuck(text) if any(it.get("reason") in NO_IMAGE for it in waiting) else text
 
 
 def operator_obstacle(items: list[Json]) -> str | None:
@@ -86,7 +89,8 @@ def cluster_obstacle(cluster: Json | None, version: str) -> str | None:
         return "the operator has not looked at the StorageCluster yet"
     if status["phase"] == "Ready":
         return None
-    return f"{status['phase']}: {condition(cluster, 'Ready').get('message')}"
+    text = f"{status['phase']}: {condition(cluster, 'Ready').get('message')}"
+    return Stuck(text) if status["phase"] == "Paused" else text
 
 
 def boot_obstacle(machine: Json, boot_id: str) -> str | None:
@@ -118,6 +122,12 @@ def node_obstacle(node: Json) -> str | None:
     return None if online == wanted else f"{name}: {online} of {wanted} disks are online"
 
 
+def blames_disk(node: Json) -> bool:
+    """Tells if a disk is the reason why a StorageNode does not serve."""
+    conditions = (condition(node, "Synced"), condition(node, "Ready"))
+    return any(it.get("status") != "True" and it.get("reason", "").startswith("Disk") for it in conditions)
+
+
 def nodes_obstacle(kube: Kube, names: list[str]) -> str | None:
     nodes = kube.by_name(STORAGE_NODES)
     found = [node_obstacle(nodes[name]) if name in nodes else Stuck(f"{name} was deleted") for name in names]
@@ -135,11 +145,8 @@ def until_ready(kube: Kube, version: str) -> None:
         if not found:
             return None
         pods = [pod_obstacle(it) for it in items if it["kind"] == "Pod"]
-        text = listed([found, *filter(None, pods)])
-        return (
-            Stuck(text)
-            if found.startswith("Paused") or "NeverPull" in text or "ImagePullBackOff" in text
-            else text
-        )
+        obstacles = [found, *filter(None, pods)]
+        text = listed(obstacles)
+        return Stuck(text) if any(isinstance(it, Stuck) for it in obstacles) else text
 
     kube.until(f"Basalt {version} is ready", obstacle, PAUSE_SECONDS)

@@ -18,8 +18,6 @@ PULL_SECRET = "basalt-registry"
 CLOSE_SECONDS = 60
 # Pause between two looks at a pod that makes progress.
 PROGRESS_SECONDS = 2
-# Reasons of a waiting container that need a person (pkg/kubelet/images/types.go of Kubernetes).
-NO_IMAGE = ("ErrImageNeverPull", "ImagePullBackOff")
 
 
 def ensure_namespace(kube: Kube) -> None:
@@ -79,11 +77,7 @@ def run_pod(kube: Kube, manifest: Json, claim: str = "") -> tuple[bool, str, str
             before, last_line = last_line, kube.kubectl("logs", "--tail=1", name)
             if last_line != before:
                 return None
-        found = pod_obstacle(pod) or "it has not ended"
-        states = [it["state"] for it in pod.get("status", {}).get("containerStatuses", [])]
-        return (
-            Stuck(found) if any(it.get("waiting", {}).get("reason") in NO_IMAGE for it in states) else found
-        )
+        return pod_obstacle(pod) or "it has not ended"
 
     delete = ("delete", "pod", name, "--ignore-not-found")
     kube.kubectl(*delete)

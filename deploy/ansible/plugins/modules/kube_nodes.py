@@ -53,7 +53,7 @@ from ..module_utils.kube import (
     listed,
     run_module,
 )
-from ..module_utils.kube_health import nodes_obstacle, pod_obstacle
+from ..module_utils.kube_health import blames_disk, nodes_obstacle, pod_obstacle
 from ..module_utils.kube_spec import POOL_OPTIONS, REMAKE, grown
 
 POLLING = "basalt.storage/polling"
@@ -94,7 +94,7 @@ def converge(kube: Kube) -> None:
         kube.until("the storage nodes are online", lambda: nodes_obstacle(kube, names))
     except WaitError as error:
         hints = [text for text in map(pod_obstacle, kube.items("pods")) if text]
-        if ": Disk" in str(error):
+        if any(blames_disk(node) for name, node in kube.by_name(STORAGE_NODES).items() if name in names):
             hints.append("The playbook remove_disk takes back a disk that was named by mistake.")
         raise KubeError(f"{error}\n{listed(hints)}".strip()) from None
     ready = condition(kube.installed_cluster(), "Ready")
