@@ -2,8 +2,8 @@
 //!
 //! No cluster runs below the floor, but older releases took no snapshot when they raised the level. So a
 //! stored log may begin at any level, and each entry must have the effect that it had when it was committed.
-//! Any other effect would lose or revive data. This module is the only place that knows those levels, and
-//! they matter only while commands are applied. Nothing here may ever change.
+//! Any other effect would lose or revive data. Only this module knows the numbers of those levels; other
+//! modules ask it for an [`OldRule`]. Nothing here may ever change.
 //!
 //! An old level differs from the floor in three ways:
 //!

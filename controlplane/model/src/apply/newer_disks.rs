@@ -9,7 +9,7 @@ use crate::ids::{Bytes, VolumeId, VolumeName};
 use crate::old_levels::OldRule;
 
 impl Applier<'_> {
-    /// Brings the state up to evidence behind which it lags.
+    /// Updates the state from a replica's report that is newer than the state.
     pub(super) fn merge(&mut self, evidence: &Evidence<'_>) {
         let id = evidence.id;
         self.revive(evidence);

@@ -8,15 +8,15 @@ use super::ReplicaView;
 /// Purpose for which replicas must suffice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// They have all data, although they may be away.
+    /// The replicas have all data, although they may be away.
     Keep,
-    /// A target may acknowledge writes with them, although the control plane may not hear them.
+    /// A target may acknowledge writes with the replicas, although the control plane may not hear them.
     Write,
-    /// They can serve hosts and rebuilds now.
+    /// The replicas can serve hosts and rebuilds now.
     Serve,
-    /// They can do without one other replica of a set that is to have this many.
+    /// The set can spare one further replica. The number is the count that the set should have.
     Spare(usize),
-    /// They give the full redundancy of a set that is to have this many.
+    /// The set has its full redundancy. The number is the count that the set should have.
     Redundancy(usize),
 }
 

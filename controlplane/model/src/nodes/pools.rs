@@ -1,4 +1,4 @@
-//! Pools as others name them: one pool, a choice of pools, a demand for space, and why no pool fits.
+//! Types for placement: the address of a pool, a selector, a demand for space, and the reason why none fits.
 
 use super::{CommittedSpace, PoolSpec, Room};
 use crate::ids::{Bytes, NodeName, PoolName};

@@ -168,8 +168,8 @@ impl Recovery<'_> {
         }
     }
 
-    /// Drops an entry without a committed copy in use, at best one whose node is known to have nothing.
-    /// Returns false if there is no such entry.
+    /// Frees a slot in a snapshot's set. Only a replica whose copy is uncommitted or deleted may be removed,
+    /// and one whose node is known to have no data goes first. Returns false if no replica may be removed.
     fn make_room(&self, evidence: &Evidence<'_>, replication: &mut Replication) -> bool {
         let worth = |entry: &Replica| {
             let node = entry.node();

@@ -21,7 +21,7 @@ use std::time::Duration;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Most keys that one round replaces. Further ones wait for the next.
 const KEYS_MAX: usize = 256;
-/// Most takeovers among them that pause a volume which serves.
+/// Most serving volumes that get a new key in one round. Each has a takeover, which pauses its I/O.
 const TAKEOVERS_MAX: usize = 16;
 
 /// Queue of the volumes and snapshots whose keys are to be replaced.

@@ -56,7 +56,8 @@ impl DroppedReplicas {
         on_node.insert(tombstone.volume, Dropped { tombstone, replica, saved_as: None });
     }
 
-    /// Has a dropped replica saved as this snapshot, which names the replica's volume and node.
+    /// Records a snapshot that a node must take before it deletes a dropped replica. The snapshot's source
+    /// and placement identify the replica.
     pub(crate) fn save_as(&mut self, snapshot: Snapshot) {
         if let Some(dropped) =
             self.0.get_mut(&snapshot.placement.node).and_then(|all| all.get_mut(&snapshot.source))

@@ -273,7 +273,7 @@ impl<'a> Pass<'a> {
         let target = self.writable(&backup.spec.target)?;
         check_key(target, status.encrypted)?;
         if attempts.moves == 0 && attempts.node.is_none() {
-            // An earlier operator may have started the job on the node that the status names.
+            // The previous operator process may have started the job on the node that the status names.
             attempts.node = status.node.as_ref().and_then(|node| node.parse().ok());
         }
         let node = self.holder(snapshot, attempts)?;

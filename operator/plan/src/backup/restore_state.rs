@@ -54,7 +54,7 @@ pub(super) enum Fill {
 /// import, and create a second one with the same name.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Filled {
-    /// There may be several: a second one was seen, or an earlier operator chose the name.
+    /// Several imports may have the name: a second was seen, or the name predates this operator's start.
     #[default]
     Unknown,
     Nothing,

@@ -428,7 +428,7 @@ impl<'a> Fetch<'a> {
         run(target, node, format!("restore-{}", uid(&self.object.metadata)), task)
     }
 
-    /// Promotes with the complete import if the newest backup cannot be had. A failing store may hold a
+    /// Promotes with the complete import if the newest backup is unavailable. A failing store may hold a
     /// newer backup, so the promotion needs consent. Without consent, `shown` becomes the request for it.
     fn end_catch_up(&mut self, shown: &mut Option<Problem>) -> Option<Event> {
         let problem = shown.as_ref();
