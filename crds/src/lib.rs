@@ -28,6 +28,7 @@ pub mod nvme;
 mod object_name;
 pub mod pods;
 pub mod quiesce;
+mod release_0_3;
 pub mod replication;
 pub mod restore;
 mod retention;

@@ -93,6 +93,7 @@ pub struct State {
     /// Node of that server.
     pub node: String,
     /// Reason why the last server was replaced.
+    #[serde(flatten)]
     pub cause: Cause,
     /// Revision of the request from which `clients` was made.
     pub revision: u64,

@@ -1,104 +1,133 @@
-//! Cause of the end of a share's server, and its stored form.
+//! Cause of the end of a share's server.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Stored forms. Operators of release 0.3.0 read and write the same, so they must not be reworded.
-const OUTDATED: &str = "its image or settings were outdated";
-const DELETED: &str = "its pod was deleted";
-const UNUSED: &str = "it had no clients";
-const BEFORE_THAT: &str = "; before that, ";
+use crate::release_0_3::{self, DELETED, OUTDATED, UNUSED};
 
-/// Reason why a server was replaced. It is stored as the sentence that it displays.
-#[derive(Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[serde(from = "String", into = "String")]
-pub enum Cause {
-    /// Its image or settings were outdated.
+/// Reason why a server was replaced: a kind for decisions, and a sentence for people. The default stands for
+/// a share in which no server has ended yet.
+#[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(default)]
+pub struct Cause {
+    #[serde(rename = "cause")]
+    sentence: String,
+    /// Absent in the default, and in a state that release 0.3.0 has written.
+    #[serde(rename = "causeKind", skip_serializing_if = "Option::is_none")]
+    kind: Option<CauseKind>,
+}
+
+/// Kind of a [`Cause`].
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CauseKind {
     Outdated,
-    /// Its pod was deleted.
     Deleted,
-    /// The server had no clients.
     Unused,
-    /// The server followed an outdated one, and ended without serving for the reason given.
-    FailedUpgrade(String),
-    /// Any other reason, for people; empty if no server has ended yet.
-    Other(String),
+    FailedUpgrade,
+    /// Any other kind, also one of a later release.
+    #[serde(other)]
+    Other,
 }
 
 impl Cause {
+    /// Returns the cause for a server whose image or settings were outdated.
+    #[must_use]
+    pub fn outdated() -> Self {
+        Self::new(CauseKind::Outdated, OUTDATED)
+    }
+
+    /// Returns the cause for a server whose pod was deleted.
+    #[must_use]
+    pub fn deleted() -> Self {
+        Self::new(CauseKind::Deleted, DELETED)
+    }
+
+    /// Returns the cause for a server that had no clients.
+    #[must_use]
+    pub fn unused() -> Self {
+        Self::new(CauseKind::Unused, UNUSED)
+    }
+
+    /// Returns a cause that may be a fault of the server's node.
+    #[must_use]
+    pub fn other(sentence: impl Into<String>) -> Self {
+        Self::new(CauseKind::Other, sentence)
+    }
+
+    /// Returns the cause for a server that followed an outdated one, and ended for `cause` without serving.
+    #[must_use]
+    pub fn failed_upgrade(cause: &Self) -> Self {
+        Self::new(CauseKind::FailedUpgrade, format!("{cause}; before that, {OUTDATED}"))
+    }
+
     /// Returns true unless the node is known to be without fault, so that the next server may run there too.
     #[must_use]
-    pub const fn blames_node(&self) -> bool {
-        !matches!(self, Self::Outdated | Self::Deleted | Self::Unused)
+    pub fn blames_node(&self) -> bool {
+        !matches!(self.kind(), CauseKind::Outdated | CauseKind::Deleted | CauseKind::Unused)
     }
 
     /// Returns true if the last server that served was replaced for an upgrade.
     #[must_use]
-    pub const fn is_upgrade(&self) -> bool {
-        matches!(self, Self::Outdated | Self::FailedUpgrade(_))
+    pub fn is_upgrade(&self) -> bool {
+        matches!(self.kind(), CauseKind::Outdated | CauseKind::FailedUpgrade)
     }
-}
 
-impl Default for Cause {
-    fn default() -> Self {
-        Self::Other(String::new())
+    fn new(kind: CauseKind, sentence: impl Into<String>) -> Self {
+        Self { sentence: sentence.into(), kind: Some(kind) }
+    }
+
+    fn kind(&self) -> CauseKind {
+        self.kind.unwrap_or_else(|| release_0_3::cause_kind(&self.sentence))
     }
 }
 
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Outdated => f.write_str(OUTDATED),
-            Self::Deleted => f.write_str(DELETED),
-            Self::Unused => f.write_str(UNUSED),
-            Self::FailedUpgrade(reason) => write!(f, "{reason}{BEFORE_THAT}{OUTDATED}"),
-            Self::Other(reason) => f.write_str(reason),
-        }
-    }
-}
-
-impl From<Cause> for String {
-    fn from(cause: Cause) -> Self {
-        cause.to_string()
-    }
-}
-
-impl From<String> for Cause {
-    fn from(text: String) -> Self {
-        if let Some(reason) = text.strip_suffix(OUTDATED).and_then(|rest| rest.strip_suffix(BEFORE_THAT)) {
-            return Self::FailedUpgrade(reason.to_owned());
-        }
-        match text.as_str() {
-            OUTDATED => Self::Outdated,
-            DELETED => Self::Deleted,
-            UNUSED => Self::Unused,
-            _ => Self::Other(text),
-        }
+        f.write_str(&self.sentence)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::{Value, from_value, json};
 
     use super::*;
+    use crate::share::State;
+
+    fn read(state: Value) -> Cause {
+        from_value::<State>(state).unwrap().cause
+    }
 
     #[test]
-    fn causes_are_stored_as_release_0_3_stores_them() {
-        for (cause, stored) in [
-            (Cause::default(), ""),
-            (Cause::Outdated, "its image or settings were outdated"),
-            (Cause::Deleted, "its pod was deleted"),
-            (Cause::Unused, "it had no clients"),
-            (Cause::Other("it was silent".into()), "it was silent"),
+    fn causes_are_stored_with_their_kind_and_the_sentence_of_release_0_3() {
+        for (cause, kind, sentence) in [
+            (Cause::outdated(), "Outdated", "its image or settings were outdated"),
+            (Cause::deleted(), "Deleted", "its pod was deleted"),
+            (Cause::unused(), "Unused", "it had no clients"),
+            (Cause::other("it was silent"), "Other", "it was silent"),
             (
-                Cause::FailedUpgrade("its pod was deleted".into()),
+                Cause::failed_upgrade(&Cause::deleted()),
+                "FailedUpgrade",
                 "its pod was deleted; before that, its image or settings were outdated",
             ),
         ] {
-            assert_eq!(json!(cause), stored);
-            assert_eq!(from_value::<Cause>(json!(stored)).unwrap(), cause);
+            let stored = json!(State { cause: cause.clone(), ..State::default() });
+            assert_eq!(stored["causeKind"], kind);
+            assert_eq!(stored["cause"], sentence);
+            assert_eq!(read(stored), cause);
+            assert_eq!(read(json!({"cause": sentence})).kind(), cause.kind());
         }
+        assert_eq!(read(json!({})), Cause::default());
+    }
+
+    #[test]
+    fn a_stored_kind_decides_whatever_the_sentence_says() {
+        for kind in ["Other", "OfALaterRelease"] {
+            let cause = read(json!({"cause": OUTDATED, "causeKind": kind}));
+            assert!(cause.blames_node() && !cause.is_upgrade(), "{kind}");
+        }
+        let cause = read(json!({"cause": "it was old", "causeKind": "Outdated"}));
+        assert!(!cause.blames_node() && cause.is_upgrade());
     }
 }

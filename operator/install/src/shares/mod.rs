@@ -234,7 +234,7 @@ impl<'a> Draft<'a> {
         let end = self.failure().map(|cause| (Phase::Fencing, cause));
         if let Some((phase, cause)) = end.or_else(|| Some((Phase::Stopping, self.planned_end()?))) {
             self.state.phase = phase;
-            self.state.cause = if is_suspect { Cause::FailedUpgrade(cause.to_string()) } else { cause };
+            self.state.cause = if is_suspect { Cause::failed_upgrade(&cause) } else { cause };
         } else if serves && self.host().is_some_and(Host::is_shunned) && !self.has_better_host() {
             self.state.message = format!(
                 "the server cannot leave node {}: uncordon another node, or stop the claim's pods",
@@ -258,40 +258,40 @@ impl<'a> Draft<'a> {
     fn failure(&self) -> Option<Cause> {
         let (node, has_run) = (&self.state.node, self.report().is_some());
         let Some(host) = self.attached_host() else {
-            return Some(Cause::Other(format!("node {node} or its attachment was removed")));
+            return Some(Cause::other(format!("node {node} or its attachment was removed")));
         };
         if self.pod().is_none() && has_run {
-            return Some(Cause::Deleted);
+            return Some(Cause::deleted());
         }
         // A kubelet that has rejected this pod may reject the next one, so that case waits.
         if self.pod().is_some_and(|pod| has_ended(pod) && pod.metadata.deletion_timestamp.is_none()) {
             return (has_run || self.is_silent())
-                .then(|| Cause::Other(format!("its pod on node {node} has ended")));
+                .then(|| Cause::other(format!("its pod on node {node} has ended")));
         }
         // A silent server may still serve. It is left alone unless another can take over.
         let is_replaceable = self.outage().is_none() && (host.is_ready() || self.successor().is_some());
         (self.is_silent() && (has_run || !host.is_ready()) && is_replaceable)
-            .then(|| Cause::Other(format!("it was silent on node {node}")))
+            .then(|| Cause::other(format!("it was silent on node {node}")))
     }
 
     /// Returns the reason to ask the server to stop.
     fn planned_end(&self) -> Option<Cause> {
         let State { node, message, clients, phase, .. } = &self.state;
         Some(if clients.is_empty() {
-            Cause::Unused
+            Cause::unused()
         } else if self.pod().is_some_and(|pod| pod.metadata.deletion_timestamp.is_some()) {
-            Cause::Deleted
+            Cause::deleted()
         } else if self.observed.companion.is_none_or(is_lost) {
-            Cause::Other("its recovery records were lost".to_owned())
+            Cause::other("its recovery records were lost")
         } else if self.outage().is_some() {
             return None;
         } else if *phase == Phase::Starting && self.observed.timers.downtime >= DOWNTIME_MAX {
             let reason = format!("it did not serve on node {node}: {message}");
-            Cause::Other(reason.chars().take(MESSAGE_CHARS_MAX).collect())
+            Cause::other(reason.chars().take(MESSAGE_CHARS_MAX).collect::<String>())
         } else if self.host()?.is_shunned() && self.has_better_host() {
-            Cause::Other(format!("node {node} was cordoned or excluded"))
+            Cause::other(format!("node {node} was cordoned or excluded"))
         } else if self.observed.may_upgrade && *phase == Phase::Serving && self.is_outdated()? {
-            Cause::Outdated
+            Cause::outdated()
         } else {
             return None;
         })
