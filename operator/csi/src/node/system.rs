@@ -93,7 +93,7 @@ pub(super) fn run(
     output_of(program, Command::new(program).args(options).arg(subject), tolerated)
 }
 
-/// Runs a command like [`run`]. Errors call it `program`.
+/// Runs a command like [`run`]. Errors call it `program`. The locale is C, because callers read the output.
 pub(super) fn output_of(program: &str, command: &mut Command, tolerated: &[i32]) -> Result<String> {
     let output = command.env("LC_ALL", "C").output().map_err(cannot("run", Path::new(program)))?;
     check_output(program, &output, tolerated)

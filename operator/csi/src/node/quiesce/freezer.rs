@@ -5,7 +5,11 @@
 //! watchdog, and the watchdog resigns before its last sweep, so no freeze goes unwatched.
 //!
 //! The kernel's contract is in `freeze_super` and `thaw_super` of Linux's `fs/super.c`: a second freeze fails
-//! with EBUSY, and a thaw without a complete freeze with EINVAL.
+//! with EBUSY, and a thaw without a complete freeze with EINVAL. The ioctls FIFREEZE and FITHAW of
+//! `fs/ioctl.c` return those numbers, but need unsafe code, which this crate may not hold. So fsfreeze(8)
+//! makes the calls. It exits with 1 after any failure, and gives the number only as the text of strerror(3)
+//! at the end of its message (`main` in util-linux's `sys-utils/fsfreeze.c`). [`output_of`] sets `LC_ALL=C`,
+//! so that text is never translated.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -27,6 +31,10 @@ use crate::node::{Result, mounts};
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after a failed thaw.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// End of the text for EBUSY in the C locale. The words before it differ between glibc and musl.
+const EBUSY_TEXT: &str = "busy";
+/// Text for EINVAL in the C locale.
+const EINVAL_TEXT: &str = "Invalid argument";
 
 /// Markers of a node's freezes, in its state folder.
 pub struct Freezer {
@@ -100,7 +108,7 @@ impl Freezer {
         let refusal = if matches!(presence, Ok(Err(TryLockError::WouldBlock))) {
             match root.fsfreeze("--freeze", inherited.into()) {
                 Ok(()) => return Ok(Frozen { root, marker, _lock: lock }),
-                Err(error) if error.message().ends_with("busy") => "another program has frozen it",
+                Err(error) if error.message().ends_with(EBUSY_TEXT) => "another program has frozen it",
                 // A killed fsfreeze may have frozen it, so the marker stays for the sweep.
                 Err(error) => return Err(error),
             }
@@ -166,7 +174,7 @@ impl Root {
     /// Thaws the file system. Returns false if it was not frozen.
     fn thaw(&self) -> Result<bool> {
         match self.fsfreeze("--unfreeze", Stdio::null()) {
-            Err(error) if error.message().ends_with("Invalid argument") => Ok(false),
+            Err(error) if error.message().ends_with(EINVAL_TEXT) => Ok(false),
             other => other.map(|()| true),
         }
     }

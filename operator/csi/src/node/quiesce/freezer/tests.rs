@@ -91,6 +91,13 @@ fn another_programs_freeze_stays() {
 }
 
 #[test]
+fn programs_run_in_the_c_locale() {
+    let mut command = Command::new("printenv");
+    command.arg("LC_ALL").env("LC_ALL", "de_DE.UTF-8");
+    assert_eq!(output_of("printenv", &mut command, &[]).unwrap(), "C\n");
+}
+
+#[test]
 fn only_the_devices_own_mount_is_opened() {
     let Some(rig) = Rig::new() else { return };
     sh(&rig.folder, "mount -t tmpfs other mount").unwrap();
