@@ -178,7 +178,7 @@ impl Pass<'_> {
         let is_stale = self.observed.lease.is_some_and(|lease| lease.has_lapsed(self.observed.now));
         let mut said = self.said.get(&object.key()).into_iter().flatten();
         // A pool with only thick volumes may be full without harm.
-        (kind == "PoolsHaveRoom" && reason.ends_with("Full"))
+        (kind == "PoolsHaveRoom" && matches!(reason.as_str(), "Full" | "NearFull"))
             || (is_stale && (is_mirror || reason == "NodeNotConnected"))
             || said.any(|finding| is_derived || finding.reason == *reason)
     }

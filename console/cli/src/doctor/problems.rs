@@ -2,11 +2,16 @@
 
 use std::cmp::Reverse;
 
+use basalt_model::Problem;
 use basalt_problems::{Finding, Object, Observed, Source, Subject, plain};
 use serde_json::json;
 
 use super::storage::with_claim;
 use super::{Facts, Findings, Severity};
+
+/// Reasons with which a pool still serves.
+const SERVING: [&str; 6] =
+    ["CacheOffline", "DiskNotAdded", "Evacuated", "Evacuating", "EvacuationBlocked", "EvacuationHeld"];
 
 /// Returns the entries, without work in progress.
 pub(super) fn of(facts: &Facts) -> Vec<Finding> {
@@ -51,7 +56,7 @@ fn check(entry: &Finding) -> &'static str {
         "NoRecord" | "OperatorDown" | "ScrubOverdue" | "ShareDown" | "ShareImpaired" | "VolumeGone" => {
             "health"
         }
-        reason if reason.starts_with("Rdma") => "modules",
+        _ if is_about_rdma(entry) => "modules",
         _ if entry.object().0 == "cluster" => "health",
         _ if matches!(entry.subject, Subject::Drain(_)) => "work",
         _ if entry.is_stuck() || entry.source != Source::Records => "work",
@@ -59,11 +64,14 @@ fn check(entry: &Finding) -> &'static str {
     }
 }
 
+fn is_about_rdma(entry: &Finding) -> bool {
+    Problem { reason: entry.reason.clone(), message: String::new() }.is_about_rdma()
+}
+
 /// A part of the cluster that is out of service is an error, even while all volumes are served.
 fn severity(entry: &Finding) -> Severity {
     let is_part = matches!(entry.object().0, "cluster" | "member" | "node") && check(entry) == "health";
-    let serves =
-        entry.reason.starts_with("Evacuat") || matches!(&*entry.reason, "CacheOffline" | "DiskNotAdded");
+    let serves = SERVING.contains(&entry.reason.as_str());
     let is_critical = entry.severity == basalt_problems::Severity::Critical || entry.reason == "ListenFailed";
     if is_critical || (is_part && !serves) { Severity::Error } else { Severity::Warning }
 }
