@@ -178,7 +178,7 @@ pub(super) fn restore_failure(volume: &Volume) -> Option<Status> {
 /// Returns the error for a volume that was created without the data of its backup.
 pub(super) fn not_restored(volume: &Volume) -> Status {
     Status::failed_precondition(format!(
-        "an older operator has created {} empty: finish the upgrade, and restore again",
+        "the operator of release 0.1.0 has created {} empty: restore the backup into another Volume",
         title(volume)
     ))
 }
