@@ -44,14 +44,14 @@ struct Present<'a> {
     /// Names of the volumes that a PersistentVolume refers to.
     handles: BTreeSet<String>,
     /// Claims by namespace and name.
-    claims: BTreeMap<(String, String), Claim>,
+    claims: BTreeMap<(String, String), ExistingClaim>,
     /// PersistentVolume and node of each VolumeAttachment.
     attachments: BTreeSet<(String, String)>,
 }
 
 /// Claim that exists.
 #[derive(Default)]
-struct Claim {
+struct ExistingClaim {
     /// Name of its PersistentVolume; `None` while it has none.
     persistent: Option<String>,
     uid: Option<String>,
@@ -105,7 +105,7 @@ impl<'a> Present<'a> {
             let key = (claim.namespace().unwrap_or_default(), claim.name_any());
             let (uid, is_deleted) = (claim.uid(), claim.metadata.deletion_timestamp.is_some());
             let persistent = claim.spec.and_then(|spec| spec.volume_name).filter(|name| !name.is_empty());
-            all.claims.insert(key, Claim { persistent, uid, is_deleted });
+            all.claims.insert(key, ExistingClaim { persistent, uid, is_deleted });
         })
         .await?;
         each(kubernetes, |VolumeAttachment { spec, .. }| {
@@ -167,16 +167,16 @@ impl<'a> Present<'a> {
         let key = (namespace.clone(), binding.claim.clone());
         match self.claims.get(&key) {
             // Bound to this claim, the PersistentVolume would be reclaimed with it.
-            Some(Claim { is_deleted: true, .. }) => {
+            Some(ExistingClaim { is_deleted: true, .. }) => {
                 bail!("the claim is being deleted: adopt again when it is gone")
             }
-            Some(Claim { persistent: Some(other), .. }) if other != name => bail!(
+            Some(ExistingClaim { persistent: Some(other), .. }) if other != name => bail!(
                 "the claim exists, and has PersistentVolume {other}: if its data may go, stop what would create the \
                  claim again, delete the claim and adopt again"
             ),
             // A claim that was bound before stays lost unless the reference has its UID (`syncBoundClaim` in
             // Kubernetes, `pkg/controller/volume/persistentvolume/pv_controller.go`).
-            Some(Claim { persistent: Some(_), uid, .. }) => {
+            Some(ExistingClaim { persistent: Some(_), uid, .. }) => {
                 if let Some(reference) = persistent.spec.as_mut().and_then(|spec| spec.claim_ref.as_mut()) {
                     reference.uid.clone_from(uid);
                 }
@@ -187,7 +187,7 @@ impl<'a> Present<'a> {
         if !self.persistent.contains_key(name) {
             self.create(self.global(), &persistent, result).await?;
         }
-        let own = Claim { persistent: Some(name.clone()), ..Claim::default() };
+        let own = ExistingClaim { persistent: Some(name.clone()), ..ExistingClaim::default() };
         if let Some(existing) = self.claims.get_mut(&key) {
             *existing = own;
             return Ok(());

@@ -38,8 +38,8 @@ pub(super) struct ClaimArguments {
     access_mode: Option<String>,
 }
 
-/// Claim that is to be created.
-pub(super) struct Claim<'a> {
+/// Claim that is to be created and bound to a static PersistentVolume.
+pub(super) struct StaticClaim<'a> {
     flags: &'a ClaimArguments,
     namespace: &'a str,
     name: &'a str,
@@ -53,7 +53,7 @@ impl ClaimArguments {
         &self,
         kubernetes: &Kubernetes,
         about: &Description,
-    ) -> anyhow::Result<Option<Claim<'_>>> {
+    ) -> anyhow::Result<Option<StaticClaim<'_>>> {
         let Some(claim) = &self.claim else { return Ok(None) };
         let (namespace, name) = claim.split_once('/').context("--claim takes NAMESPACE/CLAIM")?;
         object_name(namespace).and(object_name(name)).map_err(|why| anyhow!("--claim: {why}"))?;
@@ -72,7 +72,7 @@ impl ClaimArguments {
                 Vec::from_iter(all.iter().map(name_of))
             ),
         };
-        Ok(Some(Claim { flags: self, namespace, name, class }))
+        Ok(Some(StaticClaim { flags: self, namespace, name, class }))
     }
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn choose_class<'a>(all: &'a [Value], name: Option<&str>) -> Option<&
     })
 }
 
-impl Claim<'_> {
+impl StaticClaim<'_> {
     /// Sets the class's parameters in the spec of a new Volume, and returns the names of those left out.
     pub(super) fn shape(&self, spec: &mut Value) -> Vec<&str> {
         let mut left_out = Vec::new();
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn no_protection_of_the_class_is_dropped_silently() {
         let class = json!({"parameters": {"replicas": "3", "spreadLabel": "rack", "authentication": "tls"}});
-        let claim = Claim { flags: &ClaimArguments::default(), namespace: "shop", name: "db", class };
+        let claim = StaticClaim { flags: &ClaimArguments::default(), namespace: "shop", name: "db", class };
         let mut spec = json!({"replicas": 1});
         assert_eq!(claim.warnings(&spec).len(), 2);
         claim.shape(&mut spec);
@@ -216,7 +216,8 @@ mod tests {
         let parameters = json!({"replicas": "3", "thin": "false", "pool": "1", "attach": "fuse", "iopsLimit": "5k", FS_TYPE: "ext4"});
         let class =
             json!({"metadata": {"name": "fast"}, "reclaimPolicy": "Delete", "parameters": parameters});
-        let mut claim = Claim { flags: &ClaimArguments::default(), namespace: "shop", name: "db", class };
+        let mut claim =
+            StaticClaim { flags: &ClaimArguments::default(), namespace: "shop", name: "db", class };
         let mut volume = json!({"metadata": {"name": "again"}, "spec": {"size": "1Gi"}});
         assert_eq!(claim.shape(&mut volume["spec"]), ["iopsLimit"]);
         assert_eq!(

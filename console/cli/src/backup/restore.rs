@@ -9,7 +9,7 @@ use basalt_plan::claim_record::SavedSettings;
 use serde_json::{Value, json};
 
 use super::catalogue::{Catalogue, document, title, warn_of_holes};
-use super::claim::{Claim, ClaimArguments};
+use super::claim::{ClaimArguments, StaticClaim};
 use super::objects::{Objects, connect, fresh_name, is_ready, name_of, state, text};
 use super::{report, target};
 use crate::access::{ALLOW_HELP, Admission, Change, Outcome};
@@ -212,7 +212,7 @@ impl RestoreArguments {
         &self,
         target: &Value,
         backup: &BackupInfo,
-        claim: Option<&Claim<'_>>,
+        claim: Option<&StaticClaim<'_>>,
     ) -> anyhow::Result<Value> {
         let (size, target_name) = (self.size.unwrap_or(backup.size), name_of(target));
         ensure!(size >= backup.size, "--size must be at least the backup's {}", format_bytes(backup.size));

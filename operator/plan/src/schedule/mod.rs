@@ -24,7 +24,7 @@ use k8s_openapi::jiff::Timestamp;
 use self::backups::Backups;
 use self::calendar::Calendar;
 pub use self::expression::is_cron;
-pub use self::selection::{Claim, claims};
+pub use self::selection::{BoundClaim, claims};
 use self::snapshots::Snapshots;
 use crate::{Event, EventKind};
 
@@ -55,7 +55,7 @@ pub struct Observed {
     /// All Backups by name; `None` until they are listed.
     pub backups: Option<BTreeMap<String, Arc<Backup>>>,
     /// Bound claims by the names of their Volumes.
-    pub claims: BTreeMap<String, Claim>,
+    pub claims: BTreeMap<String, BoundClaim>,
     /// Handles of the snapshots and backups that a VolumeSnapshotContent names.
     pub imported: BTreeSet<String>,
 }

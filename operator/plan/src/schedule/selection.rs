@@ -12,7 +12,7 @@ use crate::claim_record::Binding;
 
 /// PersistentVolumeClaim that is bound to a Volume.
 #[derive(Clone, Debug)]
-pub struct Claim {
+pub struct BoundClaim {
     /// Namespace of the claim.
     pub namespace: String,
     /// Name of the claim.
@@ -24,7 +24,10 @@ pub struct Claim {
 /// Returns the bound claims by the names of their Volumes. The PersistentVolume decides, because a claim can
 /// name anybody's volume.
 #[must_use]
-pub fn claims(persistent: &[PersistentVolume], claims: &[PersistentVolumeClaim]) -> BTreeMap<String, Claim> {
+pub fn claims(
+    persistent: &[PersistentVolume],
+    claims: &[PersistentVolumeClaim],
+) -> BTreeMap<String, BoundClaim> {
     let labels: BTreeMap<_, _> = claims
         .iter()
         .map(|claim| ((claim.metadata.namespace.as_deref(), name(&claim.metadata)), &claim.metadata.labels))
@@ -32,7 +35,7 @@ pub fn claims(persistent: &[PersistentVolume], claims: &[PersistentVolumeClaim])
     let bound = persistent.iter().filter_map(Binding::of).filter_map(|(volume, binding)| {
         let Binding { namespace, claim: name, .. } = binding?;
         let labels = (*labels.get(&(Some(namespace.as_str()), name.as_str()))?).clone().unwrap_or_default();
-        Some((volume, Claim { namespace, name, labels }))
+        Some((volume, BoundClaim { namespace, name, labels }))
     });
     bound.collect()
 }
@@ -50,12 +53,12 @@ pub(crate) fn select<'a>(selector: &Selector, observed: &'a Observed) -> Vec<&'a
 
 /// Returns true for a volume on which an import, export or migration works. A bound claim decides, so that a
 /// label which is left on the Volume never keeps a user's claim from its backups.
-fn is_temporary(volume: &Volume, claim: Option<&Claim>) -> bool {
+fn is_temporary(volume: &Volume, claim: Option<&BoundClaim>) -> bool {
     let labels = claim.map(|claim| &claim.labels).or(volume.metadata.labels.as_ref());
     labels.is_some_and(|labels| labels.contains_key(MOVE_LABEL))
 }
 
-fn matches(selector: &Selector, volume: &Volume, claim: Option<&Claim>) -> bool {
+fn matches(selector: &Selector, volume: &Volume, claim: Option<&BoundClaim>) -> bool {
     // The claim's value wins: the driver labels each Volume with keys that claims use too.
     let label = |key: &str| {
         claim.and_then(|claim| claim.labels.get(key)).or_else(|| volume.metadata.labels.as_ref()?.get(key))

@@ -7,7 +7,7 @@ use basalt_clock::{Random, SeededRandom};
 use basalt_crds::schedule::{Run, SCHEDULE_LABEL};
 use basalt_crds::trim::{REPORT_ANNOTATION, REQUEST_ANNOTATION};
 use basalt_crds::{Backup, Schedule, ScheduleStatus, Snapshot, Volume};
-use basalt_plan::schedule::{Action, Claim, Clocks, Observed, needs_plan, plan};
+use basalt_plan::schedule::{Action, BoundClaim, Clocks, Observed, needs_plan, plan};
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, from_value, json};
 
@@ -312,7 +312,10 @@ fn selectors_see_the_labels_of_volumes_and_claims() {
         let mut world = World::new(&json!({"selector": selector}));
         world.add("b", "Online");
         let labels = [("app".to_owned(), "db".to_owned())].into();
-        world.stored.claims.insert("b".into(), Claim { namespace: "shop".into(), name: "c".into(), labels });
+        world
+            .stored
+            .claims
+            .insert("b".into(), BoundClaim { namespace: "shop".into(), name: "c".into(), labels });
         world.pass(60);
         let taken: Vec<_> = world.stored.snapshots.values().map(|one| one.spec.volume.as_str()).collect();
         assert_eq!(taken, expected, "{selector}");
@@ -332,7 +335,7 @@ fn the_temporary_claims_and_clones_of_a_move_are_skipped() {
         world
             .stored
             .claims
-            .insert(name.into(), Claim { namespace: "shop".into(), name: name.into(), labels });
+            .insert(name.into(), BoundClaim { namespace: "shop".into(), name: name.into(), labels });
     }
     world.pass(60);
     let mut taken: Vec<_> = world.stored.snapshots.values().map(|one| one.spec.volume.as_str()).collect();

@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use basalt_client::{Client, ClientConfig};
 use basalt_e2e::cluster::Cluster;
 use basalt_e2e::fabric::{Fabric, Fault, LinkFault, Network, Writers};
-use basalt_e2e::pods::{Claim, Pods, Writer, releases};
+use basalt_e2e::pods::{Pods, TestClaim, Writer, releases};
 use basalt_identity::{CertificateFiles, Credentials, Security};
 use basalt_model::{Cores, Listener, Mutation, NodeName, NodeSpec, Transport};
 use rustix::process::{Pid, Signal, kill_process};
@@ -69,7 +69,7 @@ fn pod_figures(state: &Path) -> Result<()> {
     let mut times = Vec::new();
     for index in 0..10 {
         let started = Instant::now();
-        let claim = Claim { class: "basalt", ..Claim::new(&format!("single-{index}")) };
+        let claim = TestClaim { class: "basalt", ..TestClaim::new(&format!("single-{index}")) };
         let writer = Writer::start(&pods, &claim, &["node-2"])?;
         times.push(started.elapsed());
         writer.stop()?;

@@ -19,7 +19,7 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-pub use workload::{Claim, Writer, until_running};
+pub use workload::{TestClaim, Writer, until_running};
 
 use crate::cluster::XTASK_ENV;
 use crate::process::{run, succeeded};
@@ -130,8 +130,9 @@ impl Pods {
     /// Applies `count` claims at once, and returns their names when all are bound.
     pub fn bind_claims(&self, count: usize) -> Result<Vec<String>> {
         let names: Vec<_> = (0..count).map(|index| format!("many-{index}")).collect();
-        let claims =
-            names.iter().map(|name| Claim { size_mib: 16, class: "anywhere", ..Claim::new(name) }.manifest());
+        let claims = names
+            .iter()
+            .map(|name| TestClaim { size_mib: 16, class: "anywhere", ..TestClaim::new(name) }.manifest());
         self.apply(&claims.collect::<Vec<_>>())?;
         for name in &names {
             wait_until("the claims are bound", || {

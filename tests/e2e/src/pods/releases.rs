@@ -7,7 +7,7 @@ use basalt_model::FeatureLevel;
 use basalt_wait::pause;
 use serde_json::Value;
 
-use super::{BASALT, Claim, Pods, Writer, wait_until};
+use super::{BASALT, Pods, TestClaim, Writer, wait_until};
 
 /// Flags of [`Pods::up`] for the cluster that [`round_trip`] needs.
 pub const UP_FLAGS: [&str; 2] = ["--previous-release", "--no-example"];
@@ -57,7 +57,7 @@ pub fn round_trip(pods: &Pods) -> Result<[Pauses; 3]> {
     from_rollback.verify()?;
     // Each volume keeps the default count of the release that has made it.
     for (name, count) in [("trial", 3), ("back", 1)] {
-        let volume = Claim::new(name).volume(pods)?;
+        let volume = TestClaim::new(name).volume(pods)?;
         ensure!(
             volume["spec"]["replicas"] == count && volume["status"]["desiredReplicas"] == count,
             "{volume}"
@@ -81,7 +81,7 @@ pub fn from_first(pods: &Pods) -> Result<()> {
     }
     workload.roll_out("upgrade to this tree", &UPGRADE, CURRENT)?;
     for (name, writer) in ["single", "mirrored"].into_iter().zip(&workload.writers) {
-        add_checksums(pods, &Claim::new(name))?;
+        add_checksums(pods, &TestClaim::new(name))?;
         writer.verify()?;
     }
     workload.attach_again()
@@ -130,7 +130,7 @@ impl<'a> Workload<'a> {
 }
 
 /// Asks for checksums on a volume of the first release, and waits until all its blocks have one.
-fn add_checksums(pods: &Pods, claim: &Claim) -> Result<()> {
+fn add_checksums(pods: &Pods, claim: &TestClaim) -> Result<()> {
     let volume = claim.volume(pods)?;
     ensure!(volume["status"]["integrity"].is_null(), "the upgrade has added checksums: {volume}");
     let name = volume["metadata"]["name"].as_str().context("no name")?;
@@ -145,7 +145,7 @@ fn add_checksums(pods: &Pods, claim: &Claim) -> Result<()> {
 
 /// Starts a writer whose volume lasts for an hour, and waits until all its replicas are in sync.
 fn start<'a>(pods: &'a Pods, name: &str, class: &'static str, node: &str) -> Result<Writer<'a>> {
-    let claim = Claim { class, size_mib: 512, ..Claim::new(name) };
+    let claim = TestClaim { class, size_mib: 512, ..TestClaim::new(name) };
     let writer = Writer::start(pods, &claim, &[node])?;
     wait_until("the volume is online", || {
         let status = &claim.volume(pods)?["status"];

@@ -11,7 +11,7 @@ use super::{BASALT, Pods, TESTS, wait_until};
 
 /// PersistentVolumeClaim of a test.
 #[derive(Clone, Debug)]
-pub struct Claim {
+pub struct TestClaim {
     /// Name of the claim, of its writer and of its ledger.
     pub name: String,
     /// Class of `classes.yaml`, or the chart's.
@@ -28,7 +28,7 @@ pub struct Claim {
     pub records: String,
 }
 
-impl Claim {
+impl TestClaim {
     /// Claim of an empty ext4 volume on node-1.
     #[must_use]
     pub fn new(name: &str) -> Self {
@@ -144,12 +144,12 @@ impl Claim {
 #[derive(Debug)]
 pub struct Writer<'a> {
     pods: &'a Pods,
-    claim: Claim,
+    claim: TestClaim,
 }
 
 impl<'a> Writer<'a> {
     /// Applies the claim and its StatefulSet, whose pod may run on `nodes`, and waits for the first record.
-    pub fn start(pods: &'a Pods, claim: &Claim, nodes: &[&str]) -> Result<Self> {
+    pub fn start(pods: &'a Pods, claim: &TestClaim, nodes: &[&str]) -> Result<Self> {
         claim.open_ledger(pods)?;
         let mut pod = claim.pod(nodes);
         pod["containers"][0]["command"] = json!(claim.command("write"));

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, STATE_ENV, Writer};
+use basalt_e2e::pods::{Pods, STATE_ENV, TestClaim, Writer};
 use serde_json::json;
 
 /// Flags of `up` that give the daemons the folder which the nodes share.
@@ -21,7 +21,7 @@ pub(super) fn outlive_their_cluster(pods: &Pods) -> Result<()> {
     let folder = |pods: &Pods| pods.nodes().shared().join("backups");
     fs::create_dir(folder(pods))?;
     pods.apply(&target)?;
-    let claim = Claim { class: "replicated", ..Claim::new("saved") };
+    let claim = TestClaim { class: "replicated", ..TestClaim::new("saved") };
     let writer = Writer::start(pods, &claim, &["node-2"])?;
     let back_up = || pods.basalt(&["backup", "create", CLAIM, "--wait", "--timeout=5m"]);
     back_up()?;
@@ -37,12 +37,12 @@ pub(super) fn outlive_their_cluster(pods: &Pods) -> Result<()> {
     let new = Pods::up(&dir.path().join("cluster"), UP_FLAGS)?;
     fs::rename(kept, folder(&new))?;
     new.apply(&target)?;
-    restore(&new, &Claim { records, ..claim })
+    restore(&new, &TestClaim { records, ..claim })
         .and_then(|()| restore_share(&new))
         .inspect_err(|_| eprintln!("{}", new.diagnosis()))
 }
 
-fn restore(pods: &Pods, claim: &Claim) -> Result<()> {
+fn restore(pods: &Pods, claim: &TestClaim) -> Result<()> {
     let listed = pods.basalt(&["backup", "list"])?;
     ensure!(listed.matches(CLAIM).count() == 2, "{listed}");
     // The pod is created at once, and must wait for its data.

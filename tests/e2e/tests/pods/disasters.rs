@@ -3,12 +3,12 @@
 use std::fs;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use basalt_e2e::pods::{BASALT, Claim, Pods, TESTS, Writer, wait_until};
+use basalt_e2e::pods::{BASALT, Pods, TESTS, TestClaim, Writer, wait_until};
 use serde_json::Value;
 
 /// A pool is checked while a pod writes to it. The pod waits, and sees no error.
 pub(super) fn pool_checked(pods: &Pods) -> Result<()> {
-    let claim = Claim::new("checked");
+    let claim = TestClaim::new("checked");
     let writer = Writer::start(pods, &claim, &["node-2"])?;
     let refusal = pods.basalt(&["pool", "check", "node-1"]).err().context("it ran without consent")?;
     let volume = name(&claim.volume(pods)?)?;
@@ -35,7 +35,8 @@ pub(super) fn all_members_lost(pods: &Pods) -> Result<()> {
 fn recovered(pods: &Pods, name: &str, nodes: &[&str], flags: &[&str]) -> Result<()> {
     let recover = |more: &[&str]| pods.basalt(&[&["recover"], flags, more].concat());
     until_ready(pods)?;
-    let writer = Writer::start(pods, &Claim { class: "replicated", ..Claim::new(name) }, &["node-2"])?;
+    let writer =
+        Writer::start(pods, &TestClaim { class: "replicated", ..TestClaim::new(name) }, &["node-2"])?;
     let before = status(pods)?;
     let mut workloads = Vec::new();
     for (id, node) in members(&before)?.into_iter().filter(|(_, node)| nodes.contains(&node.as_str())) {
@@ -58,14 +59,14 @@ fn recovered(pods: &Pods, name: &str, nodes: &[&str], flags: &[&str]) -> Result<
     let kept = new.iter().filter(|member| old.contains(member)).count();
     ensure!(after["clusterId"] == before["clusterId"] && new.len() == 3 && kept == 1, "{after}");
     writer.verify()?;
-    Writer::start(pods, &Claim::new(&format!("{name}-after")), &["node-3"])?.verify()
+    Writer::start(pods, &TestClaim::new(&format!("{name}-after")), &["node-3"])?.verify()
 }
 
 /// Kubernetes loses all its objects while a pod writes. After a new installation the pod finds its records,
 /// on another node.
 pub(super) fn kubernetes_lost(pods: &Pods) -> Result<()> {
     until_ready(pods)?;
-    let claim = Claim { class: "replicated", ..Claim::new("lost") };
+    let claim = TestClaim { class: "replicated", ..TestClaim::new("lost") };
     let writer = Writer::start(pods, &claim, &["node-2"])?;
     let (before, volume) = (status(pods)?, claim.volume(pods)?);
     wait_until("all claims are recorded", || {
@@ -101,7 +102,7 @@ pub(super) fn kubernetes_lost(pods: &Pods) -> Result<()> {
         Ok(())
     })?;
     pods.apply_classes()?;
-    let writer = Writer::start(pods, &Claim { records, ..claim }, &["node-3"])?;
+    let writer = Writer::start(pods, &TestClaim { records, ..claim }, &["node-3"])?;
     writer.verify()?;
 
     pods.kubectl(&["delete", "statefulsets,pvc", "--all", "--wait=false"])?;

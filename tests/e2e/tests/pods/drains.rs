@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, Writer, wait_until};
+use basalt_e2e::pods::{Pods, TestClaim, Writer, wait_until};
 use basalt_kube::Nodes;
 use serde_json::json;
 
@@ -42,7 +42,7 @@ pub(super) fn second_node_waits(pods: &Pods) -> Result<()> {
 /// in-sync replica elsewhere, and a majority to drop the node's.
 pub(super) fn rolling_reboot(pods: &Pods) -> Result<()> {
     let claims = [("paired", "drained-two"), ("replicated", "drained-three")]
-        .map(|(class, name)| Claim { class, ..Claim::new(name) });
+        .map(|(class, name)| TestClaim { class, ..TestClaim::new(name) });
     let writers: Vec<_> =
         claims.iter().map(|claim| Writer::start(pods, claim, &WORKERS)).collect::<Result<_>>()?;
     until_whole(pods, &claims)?;
@@ -81,7 +81,7 @@ fn until_guarded(pods: &Pods) -> Result<()> {
     })
 }
 
-fn until_whole(pods: &Pods, claims: &[Claim; 2]) -> Result<()> {
+fn until_whole(pods: &Pods, claims: &[TestClaim; 2]) -> Result<()> {
     wait_until("all replicas are in sync", || {
         for (claim, in_sync) in claims.iter().zip(["2/2", "3/3"]) {
             let status = &claim.volume(pods)?["status"];

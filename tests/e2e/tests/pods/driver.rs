@@ -6,12 +6,12 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, Writer, wait_until};
+use basalt_e2e::pods::{Pods, TestClaim, Writer, wait_until};
 
 const NODE: &str = "node-2";
 
 pub(super) fn killed_in_each_call(pods: &Pods) -> Result<()> {
-    round(pods, &Claim::new("crashing"), &["formatted", "bound", "unbound", "unmounted"])
+    round(pods, &TestClaim::new("crashing"), &["formatted", "bound", "unbound", "unmounted"])
 }
 
 pub(super) fn killed_at_each_step(pods: &Pods) -> Result<()> {
@@ -25,18 +25,18 @@ pub(super) fn killed_at_each_step(pods: &Pods) -> Result<()> {
         &["mounted"],
     ];
     for steps in rounds {
-        round(pods, &Claim::new(steps[0]), steps)?;
+        round(pods, &TestClaim::new(steps[0]), steps)?;
     }
-    round(pods, &Claim { class: "xfs", size_mib: 320, ..Claim::new("xfs") }, rounds[3])?;
+    round(pods, &TestClaim { class: "xfs", size_mib: 320, ..TestClaim::new("xfs") }, rounds[3])?;
     rounds[..2].iter().try_for_each(|steps| {
-        round(pods, &Claim { block: true, ..Claim::new(&format!("block-{}", steps[0])) }, steps)
+        round(pods, &TestClaim { block: true, ..TestClaim::new(&format!("block-{}", steps[0])) }, steps)
     })
 }
 
 /// Replaces the controller's pod while it waits in publish, and in unpublish. With the operator away, neither
 /// call can end.
 pub(super) fn controller_killed(pods: &Pods) -> Result<()> {
-    let claim = Claim::new("controller");
+    let claim = TestClaim::new("controller");
     let writer = Writer::start(pods, &claim, &[NODE])?;
     let on = |component: &str, args: &[&str]| {
         pods.kubectl(
@@ -60,7 +60,7 @@ pub(super) fn controller_killed(pods: &Pods) -> Result<()> {
 }
 
 /// Starts, stops and resumes a writer on a new claim, with a crash after each of the `steps`.
-fn round(pods: &Pods, claim: &Claim, steps: &[&str]) -> Result<()> {
+fn round(pods: &Pods, claim: &TestClaim, steps: &[&str]) -> Result<()> {
     let plan = pods.nodes().folder(NODE).join("run/csi/crash-at");
     fs::write(&plan, steps.join("\n"))?;
     let writer = Writer::start(pods, claim, &[NODE])?;

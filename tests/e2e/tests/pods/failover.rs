@@ -1,12 +1,12 @@
 //! Pods that move between node-2 and node-3, by plan or because their node fails.
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, OUT_OF_SERVICE, Pods, TESTS, Writer, wait_until};
+use basalt_e2e::pods::{OUT_OF_SERVICE, Pods, TESTS, TestClaim, Writer, wait_until};
 
 pub(super) const WORKERS: [&str; 2] = ["node-2", "node-3"];
 
 pub(super) fn deleted_and_cordoned(pods: &Pods) -> Result<()> {
-    let claim = Claim { access: "ReadWriteOncePod", ..Claim::new("moving") };
+    let claim = TestClaim { access: "ReadWriteOncePod", ..TestClaim::new("moving") };
     let writer = Writer::start(pods, &claim, &WORKERS)?;
     ensure!(claim.volume(pods)?["status"]["targetNode"] == "node-1");
     pods.kubectl(&["delete", "pod", &writer.pod()])?;
@@ -16,7 +16,7 @@ pub(super) fn deleted_and_cordoned(pods: &Pods) -> Result<()> {
 
 /// The node runs on with a write in its queue, comes back, and later gets the volume again.
 pub(super) fn cut_off(pods: &Pods) -> Result<()> {
-    let writer = Writer::start(pods, &Claim::new("cut-off"), &WORKERS)?;
+    let writer = Writer::start(pods, &TestClaim::new("cut-off"), &WORKERS)?;
     writer.verify()?;
     let (node, spare) = place(&writer)?;
     pods.nodes().cut_off(node)?;
@@ -41,7 +41,7 @@ pub(super) fn released_by_the_operator(pods: &Pods) -> Result<()> {
     let allow =
         |on: bool| pods.xtask(&["up", "--pods", "--detach", &format!("--set=deletePodsOfDeadNodes={on}")]);
     allow(true)?;
-    let writer = Writer::start(pods, &Claim::new("released"), &WORKERS)?;
+    let writer = Writer::start(pods, &TestClaim::new("released"), &WORKERS)?;
     writer.verify()?;
     writer.stop()?;
     // The operator spares a pod with a hostPath volume, so this one only holds its claim for a while, without
@@ -69,7 +69,7 @@ pub(super) fn released_by_the_operator(pods: &Pods) -> Result<()> {
 
 /// The node with the volume, the operator and the CSI controller dies. The pod waits, and sees no error.
 pub(super) fn storage_node_killed(pods: &Pods) -> Result<()> {
-    let writer = Writer::start(pods, &Claim { class: "single", ..Claim::new("waiting") }, &WORKERS)?;
+    let writer = Writer::start(pods, &TestClaim { class: "single", ..TestClaim::new("waiting") }, &WORKERS)?;
     writer.verify()?;
     pods.nodes().kill("node-1")?;
     pods.nodes().boot("node-1")?;
@@ -78,7 +78,7 @@ pub(super) fn storage_node_killed(pods: &Pods) -> Result<()> {
 }
 
 pub(super) fn down_and_up(pods: &Pods) -> Result<()> {
-    let claims = [Claim::new("rebooted"), Claim { block: true, ..Claim::new("rebooted-block") }];
+    let claims = [TestClaim::new("rebooted"), TestClaim { block: true, ..TestClaim::new("rebooted-block") }];
     let writers: Vec<_> =
         claims.iter().map(|claim| Writer::start(pods, claim, &["node-2"])).collect::<Result<_>>()?;
     pods.xtask(&["down"])?;
@@ -89,7 +89,7 @@ pub(super) fn down_and_up(pods: &Pods) -> Result<()> {
 
 /// Kills a writer's node, and boots it again after `release` has made the pod move.
 fn dies(pods: &Pods, name: &str, release: fn(&Pods, &Writer<'_>, &str) -> Result<()>) -> Result<()> {
-    let writer = Writer::start(pods, &Claim::new(name), &WORKERS)?;
+    let writer = Writer::start(pods, &TestClaim::new(name), &WORKERS)?;
     writer.verify()?;
     let (node, spare) = place(&writer)?;
     pods.nodes().kill(node)?;

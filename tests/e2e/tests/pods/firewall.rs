@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use basalt_e2e::pods::{BASALT, Claim, Pods, wait_until};
+use basalt_e2e::pods::{BASALT, Pods, TestClaim, wait_until};
 use basalt_e2e::process::run;
 use basalt_model::Login;
 use basalt_nvmf_auth::SharedKey;
@@ -31,7 +31,7 @@ const BYPASS: &str = "table inet bypass {
 
 /// A root pod that has a volume opens no connection to a listener, not even with its node's names and key.
 pub(super) fn keeps_pods_out(pods: &Pods) -> Result<()> {
-    let claim = Claim::new("walled");
+    let claim = TestClaim::new("walled");
     let pod = claim.hold(pods, NODE)?;
     let volume = claim.volume(pods)?;
     ensure!(volume["status"]["attachments"][0]["authentication"] == "Tls", "{}", volume["status"]);
@@ -89,7 +89,7 @@ fn connect_as(pid: u32, host: &TcpHostOptions) -> Result<()> {
 }
 
 pub(super) fn follows_its_settings(pods: &Pods) -> Result<()> {
-    let pod = Claim::new("exempt").hold(pods, NODE)?;
+    let pod = TestClaim::new("exempt").hold(pods, NODE)?;
     let own = pods.kubectl(&["get", "pod", &pod, "--output=jsonpath={.status.podIP}"])?;
     let set = |firewall: Value, open: bool, reason: &str| {
         let patch = format!("--patch={}", json!({"spec": {"firewall": firewall}}));
@@ -105,7 +105,7 @@ pub(super) fn follows_its_settings(pods: &Pods) -> Result<()> {
 /// The test finds rules that are set and have no effect. The node then hides its keys, and only shares that
 /// exist or accept the exposure are served.
 pub(super) fn is_bypassed(pods: &Pods) -> Result<()> {
-    let old = Claim::new("old-share");
+    let old = TestClaim::new("old-share");
     Share::start(pods, old.clone(), &["node-1"])?.retry("node-1", &["put", "note", "kept"])?;
     let change_rules = |rules: &str| -> Result<()> {
         pods.nodes().run(NODE, &["nft", rules])?;
@@ -115,25 +115,25 @@ pub(super) fn is_bypassed(pods: &Pods) -> Result<()> {
     let checked = while_bypassed(pods, &old);
     change_rules("delete table inet bypass")?;
     until_listeners_are(pods, &checked?, false, "Firewalled")?;
-    wait_until("the refused claim is bound", || Claim::new("new-share").volume(pods)).map(drop)
+    wait_until("the refused claim is bound", || TestClaim::new("new-share").volume(pods)).map(drop)
 }
 
 /// Returns the name of a pod on the node.
-fn while_bypassed(pods: &Pods, old: &Claim) -> Result<String> {
-    let claim = Claim { class: "any-method", ..Claim::new("hidden") };
+fn while_bypassed(pods: &Pods, old: &TestClaim) -> Result<String> {
+    let claim = TestClaim { class: "any-method", ..TestClaim::new("hidden") };
     let pod = claim.hold(pods, NODE)?;
     until_listeners_are(pods, &pod, true, "Bypassed")?;
     let record = record_of(pods, &claim.volume(pods)?)?;
     ensure!(record["method"] == "fuse" || record["method"] == "ublk", "{}", record["method"]);
 
-    let refused = Claim { access: "ReadWriteMany", ..Claim::new("new-share") };
+    let refused = TestClaim { access: "ReadWriteMany", ..TestClaim::new("new-share") };
     pods.apply(&[refused.manifest()])?;
     wait_until("the new share is refused", || {
         let events = pods.kubectl(&["events", "--for=pvc/new-share"])?;
         ensure!(events.contains("any pod of node node-2") && events.contains("exposeToPods"), "{events}");
         Ok(())
     })?;
-    let accepted = Claim { class: "exposed", ..Claim::new("accepted") };
+    let accepted = TestClaim { class: "exposed", ..TestClaim::new("accepted") };
     Share::start(pods, accepted, &[NODE])?.retry(NODE, &["size"])?;
     ensure!(Share::start(pods, old.clone(), &["node-1", NODE])?.retry(NODE, &["get", "note"])? == "kept");
     ensure!(refused.volume(pods).is_err());

@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
-use basalt_e2e::pods::{Claim, Pods, wait_until};
+use basalt_e2e::pods::{Pods, TestClaim, wait_until};
 use serde_json::json;
 
 use crate::moving::Plugin;
@@ -59,7 +59,7 @@ pub(super) fn measured(pods: &Pods) -> Result<()> {
 fn start_baseline(pods: &Pods, folder: &Path) -> Result<String> {
     let name = "-o=jsonpath={.spec.image.repository}/basalt-transfer:{.spec.image.tag}";
     let image = pods.kubectl(&["get", "bsc/basalt", name])?;
-    let claim = Claim { block: true, size_mib: SIZE_MIB, ..Claim::new("baseline") };
+    let claim = TestClaim { block: true, size_mib: SIZE_MIB, ..TestClaim::new("baseline") };
     let container = json!({
         "name": "tools", "image": image.trim(), "imagePullPolicy": "Never", "command": ["sleep", "infinity"],
         "volumeMounts": [{"name": "source", "mountPath": "/source", "readOnly": true}],

@@ -2,12 +2,12 @@
 //! `cluster/node/iscsi.rs` does the rest in a guest.
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, wait_until};
+use basalt_e2e::pods::{Pods, TestClaim, wait_until};
 
 const NODE: &str = "node-2";
 
 pub(super) fn a_class_reaches_the_node(pods: &Pods) -> Result<()> {
-    let claim = Claim { class: "iscsi", ..Claim::new("iscsi") };
+    let claim = TestClaim { class: "iscsi", ..TestClaim::new("iscsi") };
     let pod = claim.ask_for(pods, NODE)?;
     wait_until("the pod is told what its node lacks", || {
         let events = pods.kubectl(&["events", &format!("--for=pod/{pod}")])?;

@@ -1,7 +1,7 @@
 //! Limits and replicas by VolumeAttributesClass, through the real provisioner and resizer.
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, TESTS, wait_until};
+use basalt_e2e::pods::{Pods, TESTS, TestClaim, wait_until};
 use serde_json::json;
 
 /// A claim is created with one class, and changed to another.
@@ -18,7 +18,7 @@ pub(super) fn follow_the_attributes_class(pods: &Pods) -> Result<()> {
             "parameters": {"iopsLimit": iops, "replicas": replicas.to_string()},
         })
     }))?;
-    let claim = Claim { class: "anywhere", size_mib: 16, ..Claim::new("limited") };
+    let claim = TestClaim { class: "anywhere", size_mib: 16, ..TestClaim::new("limited") };
     for (name, iops, replicas) in classes {
         let mut manifest = claim.manifest();
         manifest["spec"]["volumeAttributesClassName"] = name.into();

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use basalt_e2e::pods::{BASALT, Claim, Pods, Writer, wait_until};
+use basalt_e2e::pods::{BASALT, Pods, TestClaim, Writer, wait_until};
 use basalt_kube::Nodes;
 use serde_json::{Value, json};
 
@@ -92,8 +92,8 @@ pub(super) fn renumbered(pods: &Pods) -> Result<()> {
     state_addresses(pods, true)
 }
 
-fn start<'a>(pods: &'a Pods, name: &str) -> Result<(Claim, Writer<'a>)> {
-    let claim = Claim { class: "replicated", ..Claim::new(name) };
+fn start<'a>(pods: &'a Pods, name: &str) -> Result<(TestClaim, Writer<'a>)> {
+    let claim = TestClaim { class: "replicated", ..TestClaim::new(name) };
     let writer = Writer::start(pods, &claim, &["node-2"])?;
     until_whole(pods, &claim, "10.77.0.1")?;
     Ok((claim, writer))
@@ -127,7 +127,7 @@ fn member_on(pods: &Pods, node: &str) -> Result<i64> {
 }
 
 /// Waits until the volume has three in-sync replicas at addresses with this prefix, and the cluster is ready.
-fn until_whole(pods: &Pods, claim: &Claim, prefix: &str) -> Result<()> {
+fn until_whole(pods: &Pods, claim: &TestClaim, prefix: &str) -> Result<()> {
     wait_until(&format!("the volume is whole at {prefix}x"), || {
         let status = claim.volume(pods)?["status"].take();
         let has_moved = status["paths"].to_string().matches(prefix).count() == 3;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, wait_until};
+use basalt_e2e::pods::{Pods, TestClaim, wait_until};
 use basalt_e2e::process::{run, succeeded};
 use serde_json::{Value, json};
 
@@ -24,7 +24,7 @@ const LIST: &str = "find . -printf '%p %y %m %U %G %n %T@ %l\\n' | sort; cksum f
 pub(super) fn a_local_volume(pods: &Pods) -> Result<()> {
     let on_node = |script: &str| pods.nodes().run("node-2", &["sh", "-ec", script]);
     let before = on_node(&format!("rm -rf {FOLDER}; mkdir {FOLDER}; cd {FOLDER}; {FILL}; {LIST}"))?;
-    let claim = Claim { class: "local", ..Claim::new("moved") };
+    let claim = TestClaim { class: "local", ..TestClaim::new("moved") };
     pods.apply(&[local_volume(), claim.manifest()])?;
     let phase = |name: &str| {
         wait_until(name, || {
@@ -61,7 +61,7 @@ pub(super) fn a_local_volume(pods: &Pods) -> Result<()> {
 
     plugin.run("export $NAMESPACE/moved files.img")?;
     plugin.run_with_kills("import files.img --claim=$NAMESPACE/again --class=xfs")?;
-    let pod = Claim { class: "xfs", ..Claim::new("again") }.hold(pods, "node-3")?;
+    let pod = TestClaim { class: "xfs", ..TestClaim::new("again") }.hold(pods, "node-3")?;
     let [copy, original] =
         [&pod, "early"].map(|pod| pods.kubectl(&["exec", pod, "--", "md5sum", "/data/file"]));
     ensure!(copy? == original?, "the imported file system has other data");
@@ -77,9 +77,9 @@ pub(super) fn an_image(pods: &Pods) -> Result<()> {
          qemu-img convert -O qcow2 raw in.qcow2",
     )?;
     plugin.run_with_kills("import in.qcow2 --claim=$NAMESPACE/disk --class=ext4")?;
-    let plain = Claim::new("disk").volume(pods)?;
+    let plain = TestClaim::new("disk").volume(pods)?;
     plugin.run("migrate $NAMESPACE/disk --class=encrypted")?;
-    ensure!(Claim::new("disk").volume(pods)?["spec"]["encrypted"] == true, "the claim is not encrypted");
+    ensure!(TestClaim::new("disk").volume(pods)?["spec"]["encrypted"] == true, "the claim is not encrypted");
     plugin.run_until("export $NAMESPACE/disk out.img", |step| step.starts_with("changed ConfigMap"))?;
     plugin.shell("test ! -e out.img")?;
     plugin.run_with_kills("export $NAMESPACE/disk out.img")?;

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, wait_until};
+use basalt_e2e::pods::{Pods, TestClaim, wait_until};
 use basalt_e2e::process::{run, succeeded};
 use serde_json::Value;
 
@@ -24,7 +24,10 @@ pub(super) fn with_a_kubeconfig(pods: &Pods) -> Result<()> {
 
     let claim = pods.bind_claims(1)?.remove(0);
     let listed = plugin(&format!("volumes tests/{claim}"))?;
-    ensure!(listed["volumes"][0]["name"] == Claim::new(&claim).volume(pods)?["metadata"]["name"], "{listed}");
+    ensure!(
+        listed["volumes"][0]["name"] == TestClaim::new(&claim).volume(pods)?["metadata"]["name"],
+        "{listed}"
+    );
 
     // The scenario before may have left a pod that is not ready yet.
     wait_until("doctor finds no error", || plugin("doctor"))?;

@@ -1,7 +1,7 @@
 //! A pod on a volume with three replicas.
 
 use anyhow::{Context, Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, Writer, wait_until};
+use basalt_e2e::pods::{Pods, TestClaim, Writer, wait_until};
 use serde_json::Value;
 
 use crate::failover::{WORKERS, evict, place, readmit};
@@ -9,7 +9,7 @@ use crate::upgrade;
 
 /// The pod's node dies, then the target's node; then the cluster is upgraded.
 pub(super) fn killed_and_upgraded(pods: &Pods) -> Result<()> {
-    let claim = Claim { class: "replicated", ..Claim::new("replicated") };
+    let claim = TestClaim { class: "replicated", ..TestClaim::new("replicated") };
     let writer = Writer::start(pods, &claim, &WORKERS)?;
     until(pods, &claim, "Online", "3/3")?;
 
@@ -44,7 +44,7 @@ pub(super) fn killed_and_upgraded(pods: &Pods) -> Result<()> {
 }
 
 /// Waits until the volume is whole at another epoch, and returns that.
-fn after_epoch(pods: &Pods, claim: &Claim, epoch: &Value) -> Result<Value> {
+fn after_epoch(pods: &Pods, claim: &TestClaim, epoch: &Value) -> Result<Value> {
     wait_until("the target has changed", || {
         let status = &claim.volume(pods)?["status"];
         ensure!(status["epoch"] != *epoch, "{status}");
@@ -53,7 +53,7 @@ fn after_epoch(pods: &Pods, claim: &Claim, epoch: &Value) -> Result<Value> {
     Ok(until(pods, claim, "Online", "3/3")?["epoch"].take())
 }
 
-fn until(pods: &Pods, claim: &Claim, phase: &str, in_sync: &str) -> Result<Value> {
+fn until(pods: &Pods, claim: &TestClaim, phase: &str, in_sync: &str) -> Result<Value> {
     wait_until(&format!("the volume is {phase} with {in_sync} replicas"), || {
         let status = claim.volume(pods)?["status"].take();
         ensure!(

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use basalt_crds::{Size, trim};
-use basalt_e2e::pods::{BASALT, Claim, Pods, Writer, wait_until};
+use basalt_e2e::pods::{BASALT, Pods, TestClaim, Writer, wait_until};
 use serde_json::{Value, json};
 
 use crate::side_by_side;
@@ -16,7 +16,7 @@ pub(super) fn snapshots_and_trims(pods: &Pods) -> Result<()> {
 }
 
 fn snapshots_outlive_the_operator(pods: &Pods) -> Result<()> {
-    let claim = Claim::new(MINUTELY);
+    let claim = TestClaim::new(MINUTELY);
     let writer = Writer::start(pods, &claim, &["node-3"])?;
     every_minute(pods, &claim, json!({"task": "Snapshot", "retention": {"count": 2}}))?;
     let first = wait_until("a snapshot is asked for", || snapshots(pods)?.pop().context("there is none"))?;
@@ -35,7 +35,7 @@ fn snapshots_outlive_the_operator(pods: &Pods) -> Result<()> {
         "{kept:?} {status}"
     );
 
-    let restored = Claim { source: import(pods, &kept[1])?, records, ..Claim::new("from-schedule") };
+    let restored = TestClaim { source: import(pods, &kept[1])?, records, ..TestClaim::new("from-schedule") };
     Writer::start(pods, &restored, &["node-2"])?.verify()?;
     pods.kubectl(&["delete", "volumesnapshot,volumesnapshotcontent", &kept[1], "--wait=false"])?;
     pods.kubectl(&["delete", "bsnap", &kept[0], &kept[1], "--wait=false"])?;
@@ -43,7 +43,7 @@ fn snapshots_outlive_the_operator(pods: &Pods) -> Result<()> {
 }
 
 fn a_trim_gives_space_back(pods: &Pods) -> Result<()> {
-    let claim = Claim { size_mib: 256, ..Claim::new("trimmed") };
+    let claim = TestClaim { size_mib: 256, ..TestClaim::new("trimmed") };
     let pod = claim.hold(pods, "node-2")?;
     let sh = |script: &str| pods.kubectl(&["exec", &pod, "--", "sh", "-ec", script]);
     let await_used = |goal: &str, holds: fn(u64) -> bool| {
@@ -72,7 +72,7 @@ fn a_trim_gives_space_back(pods: &Pods) -> Result<()> {
 }
 
 /// Labels a claim, and applies a Schedule of the same name for that label.
-fn every_minute(pods: &Pods, claim: &Claim, mut spec: Value) -> Result<()> {
+fn every_minute(pods: &Pods, claim: &TestClaim, mut spec: Value) -> Result<()> {
     let name = &claim.name;
     pods.kubectl(&["label", "pvc", name, &format!("plan={name}")])?;
     spec["cron"] = json!("* * * * *");

@@ -1,11 +1,11 @@
 //! `top` and the web page in an installed cluster, where both reach the daemons through the apiserver.
 
 use anyhow::{Context as _, Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, TESTS, wait_until};
+use basalt_e2e::pods::{Pods, TESTS, TestClaim, wait_until};
 use serde_json::Value;
 
 pub(crate) fn show_a_claim_and_grow_it(pods: &Pods) -> Result<()> {
-    let claim = Claim::new("seen");
+    let claim = TestClaim::new("seen");
     let pod = claim.hold(pods, "node-1")?;
     let title = ["tests", &claim.name].join("/");
     let volume = claim.volume(pods)?;

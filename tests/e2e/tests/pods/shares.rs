@@ -6,7 +6,7 @@ use std::io::Write as _;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use basalt_crds::share::{Phase, State};
-use basalt_e2e::pods::{Claim, Pods, wait_until};
+use basalt_e2e::pods::{Pods, TestClaim, wait_until};
 use serde_json::{Value, json};
 
 use crate::upgrade;
@@ -18,7 +18,7 @@ const HOME: &str = "node-1";
 
 /// Two nodes see one file, and the third is refused.
 pub(super) fn two_nodes(pods: &Pods) -> Result<()> {
-    let share = Share::start(pods, Claim::new("shared"), &[HOME, "node-2"])?;
+    let share = Share::start(pods, TestClaim::new("shared"), &[HOME, "node-2"])?;
     share.retry("node-2", &["put", "note", "hello"])?;
     ensure!(share.ask(HOME, &["get", "note"])? == "hello");
     share.refuses("node-3")?;
@@ -31,10 +31,10 @@ pub(super) fn two_nodes(pods: &Pods) -> Result<()> {
 
 /// A pod on a client's node is refused, and so is a node whose last pod has gone.
 pub(super) fn strangers(pods: &Pods) -> Result<()> {
-    let share = Share::start(pods, Claim::new("guarded"), &[HOME, "node-2"])?;
+    let share = Share::start(pods, TestClaim::new("guarded"), &[HOME, "node-2"])?;
     share.retry("node-2", &["size"])?;
     for node in [HOME, "node-2"] {
-        let pod = Claim::new(&format!("stranger-{node}")).hold(pods, node)?;
+        let pod = TestClaim::new(&format!("stranger-{node}")).hold(pods, node)?;
         let line = format!("nc -w 5 {} 2049 -e true || echo closed", share.address);
         ensure!(pods.kubectl(&["exec", &pod, "--", "sh", "-c", &line])?.contains("closed"), "on {node}");
     }
@@ -53,15 +53,16 @@ pub(super) fn strangers(pods: &Pods) -> Result<()> {
 
 /// The file system grows. A clone shows its files as ReadWriteOnce, and a restore as another share.
 pub(super) fn grown_and_copied(pods: &Pods) -> Result<()> {
-    let share = Share::start(pods, Claim { class: "xfs", size_mib: 320, ..Claim::new("growing") }, &[HOME])?;
+    let share =
+        Share::start(pods, TestClaim { class: "xfs", size_mib: 320, ..TestClaim::new("growing") }, &[HOME])?;
     share.retry(HOME, &["put", "note", "kept"])?;
-    grow(pods, &Claim { size_mib: 640, ..share.claim.clone() })?;
+    grow(pods, &TestClaim { size_mib: 640, ..share.claim.clone() })?;
     ensure!(share.ask(HOME, &["size"])?.parse::<u64>()? > 512 << 20);
     pods.apply(&[json!({
         "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot", "metadata": {"name": "growing"},
         "spec": {"volumeSnapshotClassName": "basalt", "source": {"persistentVolumeClaimName": "growing"}},
     })])?;
-    let copy = |name, source| Claim { class: "xfs", size_mib: 640, source, ..Claim::new(name) };
+    let copy = |name, source| TestClaim { class: "xfs", size_mib: 640, source, ..TestClaim::new(name) };
     let restored = Share::start(pods, copy("again", ready_snapshot(pods, "growing")?), &[HOME])?;
     ensure!(restored.retry(HOME, &["get", "note"])? == "kept");
     let pod = copy("alone", clone_of("growing")).hold(pods, "node-2")?;
@@ -72,7 +73,7 @@ pub(super) fn grown_and_copied(pods: &Pods) -> Result<()> {
 /// Backs a share up while it serves. Returns the check of its restore in another cluster.
 pub(super) fn back_up(pods: &Pods) -> Result<impl FnOnce(&Pods) -> Result<()> + use<>> {
     const CLAIM: &str = concat!("tests", "/common");
-    let claim = Claim { class: "replicated", ..Claim::new("common") };
+    let claim = TestClaim { class: "replicated", ..TestClaim::new("common") };
     Share::start(pods, claim.clone(), &[HOME])?.retry(HOME, &["put", "note", "saved"])?;
     pods.basalt(&["backup", "create", CLAIM, "--wait", "--timeout=5m"])?;
     Ok(move |pods: &Pods| -> Result<()> {
@@ -120,7 +121,7 @@ pub(super) fn cut_off_and_killed(pods: &Pods) -> Result<()> {
 }
 
 pub(super) fn upgraded(pods: &Pods) -> Result<()> {
-    let share = Share::start(pods, Claim { class: "encrypted", ..Claim::new("upgraded") }, &[HOME])?;
+    let share = Share::start(pods, TestClaim { class: "encrypted", ..TestClaim::new("upgraded") }, &[HOME])?;
     share.outlives("an upgrade", |old| {
         upgrade::to_tag(pods, "shared")?;
         let pod = pods.get("/api/v1/namespaces/basalt/pods", &share.replaced(old)?.pod)?;
@@ -132,12 +133,12 @@ pub(super) fn upgraded(pods: &Pods) -> Result<()> {
 /// Runs a scenario on a share with three replicas whose server avoids the client's node.
 fn away_from_home(pods: &Pods, name: &str, scenario: impl Fn(&Share<'_>) -> Result<()>) -> Result<()> {
     pods.kubectl(&["label", "node", HOME, "basalt.storage/share-server=false"])?;
-    let claim = Claim { class: "replicated", ..Claim::new(name) };
+    let claim = TestClaim { class: "replicated", ..TestClaim::new(name) };
     let outcome = Share::start(pods, claim, &[HOME]).and_then(|share| scenario(&share));
     pods.kubectl(&["label", "node", HOME, "basalt.storage/share-server-"]).and(outcome)
 }
 
-fn serving(pods: &Pods, claim: &Claim, is_right: impl Fn(&State) -> bool) -> Result<State> {
+fn serving(pods: &Pods, claim: &TestClaim, is_right: impl Fn(&State) -> bool) -> Result<State> {
     wait_until("the share serves", || {
         let state = State::of(&serde_json::from_value(claim.volume(pods)?)?).context("it has no state")?;
         let is_settled = state.phase == Phase::Serving && state.confirmed == state.revision;
@@ -148,14 +149,14 @@ fn serving(pods: &Pods, claim: &Claim, is_right: impl Fn(&State) -> bool) -> Res
 
 pub(super) struct Share<'a> {
     pods: &'a Pods,
-    claim: Claim,
+    claim: TestClaim,
     /// Address that the nodes were told.
     address: String,
 }
 
 impl<'a> Share<'a> {
-    pub(super) fn start(pods: &'a Pods, claim: Claim, nodes: &[&str]) -> Result<Self> {
-        let claim = Claim { access: "ReadWriteMany", ..claim };
+    pub(super) fn start(pods: &'a Pods, claim: TestClaim, nodes: &[&str]) -> Result<Self> {
+        let claim = TestClaim { access: "ReadWriteMany", ..claim };
         nodes.iter().try_for_each(|node| claim.ask_for(pods, node).map(drop))?;
         let address = wait_until("the claim is published", || {
             let volume = claim.volume(pods)?;

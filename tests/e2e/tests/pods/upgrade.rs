@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use basalt_e2e::pods::{BASALT, Claim, Pods, Writer, wait_until};
+use basalt_e2e::pods::{BASALT, Pods, TestClaim, Writer, wait_until};
 use basalt_kube::{GoProgram, Nodes};
 use basalt_wait::pause;
 use serde_json::{Value, json};
@@ -56,7 +56,7 @@ pub(super) fn timed(pods: &Pods) -> Result<()> {
 /// Rolls out a version with a missing image, then with a broken one, and goes back, while a pod writes.
 pub(super) fn paused_and_taken_back(pods: &Pods) -> Result<()> {
     let before = status(pods)?["version"].as_str().context("no version")?.to_owned();
-    let writer = Writer::start(pods, &Claim::new("upgraded"), &["node-2"])?;
+    let writer = Writer::start(pods, &TestClaim::new("upgraded"), &["node-2"])?;
     pods.tag_image("basalt-operator", "basalt-operator:bad")?;
     upgrade(pods, "image.tag=bad")?;
     until_phase(pods, "Paused", "cannot be pulled on")?;
@@ -105,25 +105,25 @@ pub(super) fn authority_and_member_replaced(pods: &Pods) -> Result<()> {
         })?;
     }
     until_phase(pods, "Ready", "")?;
-    Writer::start(pods, &Claim::new("replaced"), &["node-3"])?.verify()
+    Writer::start(pods, &TestClaim::new("replaced"), &["node-3"])?.verify()
 }
 
 /// Tries to uninstall under a running pod, then uninstalls without it.
 pub(super) fn uninstalled(pods: &Pods) -> Result<()> {
-    uninstall(pods, &Claim::new("uninstalled")).map(drop)
+    uninstall(pods, &TestClaim::new("uninstalled")).map(drop)
 }
 
 /// Uninstalls and installs again: the cluster, its keys and its data are the same.
 pub(super) fn reinstalled(pods: &Pods) -> Result<()> {
     let id = status(pods)?["clusterId"].take();
-    let writer = uninstall(pods, &Claim { class: "encrypted", ..Claim::new("reinstalled") })?;
+    let writer = uninstall(pods, &TestClaim { class: "encrypted", ..TestClaim::new("reinstalled") })?;
     pods.xtask(&["up", "--pods", "--detach", "--no-example"])?;
     writer.resume()?;
     ensure!(status(pods)?["clusterId"] == id, "another cluster was founded");
     Ok(())
 }
 
-fn uninstall<'a>(pods: &'a Pods, claim: &Claim) -> Result<Writer<'a>> {
+fn uninstall<'a>(pods: &'a Pods, claim: &TestClaim) -> Result<Writer<'a>> {
     pods.kubectl(&["delete", "pod/example", "--namespace=default", "--ignore-not-found", "--wait=false"])?;
     let writer = Writer::start(pods, claim, &["node-2"])?;
     let volume = claim.volume(pods)?["metadata"]["name"].as_str().context("no name")?.to_owned();
@@ -230,7 +230,7 @@ impl<'a> Host<'a> {
                 }),
             )
         })?;
-        Claim::new(Self::NAME).open_ledger(pods)?;
+        TestClaim::new(Self::NAME).open_ledger(pods)?;
         let program = GoProgram::RECORDS.ensure(&mut |line| eprintln!("{line}"))?;
         let records = format!("{program:?} $0 {} /run/shared/{}", attached["device"], Self::NAME);
         let pid = pods

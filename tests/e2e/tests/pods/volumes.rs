@@ -1,7 +1,7 @@
 //! Expansion, snapshots, clones and shared volumes.
 
 use anyhow::{Result, ensure};
-use basalt_e2e::pods::{Claim, Pods, TESTS, Writer, wait_until};
+use basalt_e2e::pods::{Pods, TESTS, TestClaim, Writer, wait_until};
 use serde_json::{Value, json};
 
 use crate::side_by_side;
@@ -28,13 +28,13 @@ pub(super) fn fifty_claims(pods: &Pods) -> Result<()> {
 }
 
 pub(super) fn read_only_many(pods: &Pods) -> Result<()> {
-    let writer = Writer::start(pods, &Claim::new("master"), &["node-2"])?;
+    let writer = Writer::start(pods, &TestClaim::new("master"), &["node-2"])?;
     writer.stop()?;
-    let shared = Claim {
+    let shared = TestClaim {
         access: "ReadOnlyMany",
         source: clone_of("master"),
         records: writer.records()?,
-        ..Claim::new("readers")
+        ..TestClaim::new("readers")
     };
     shared.open_ledger(pods)?;
     for reader in [shared.hold(pods, "node-2")?, shared.hold(pods, "node-3")?] {
@@ -47,20 +47,20 @@ pub(super) fn read_only_many(pods: &Pods) -> Result<()> {
 
 /// The clone is mounted beside its source, whose UUID it has.
 fn xfs_grows_and_is_cloned(pods: &Pods) -> Result<()> {
-    let claim = Claim { class: "xfs", size_mib: 320, ..Claim::new("xfs") };
+    let claim = TestClaim { class: "xfs", size_mib: 320, ..TestClaim::new("xfs") };
     let writer = Writer::start(pods, &claim, &["node-2"])?;
-    let grown = Claim { size_mib: 640, ..claim };
+    let grown = TestClaim { size_mib: 640, ..claim };
     grow(pods, &grown)?;
     ensure!(file_system_mib(pods, &writer)? > 512);
     let clone =
-        Claim { name: "clone".to_owned(), source: clone_of("xfs"), records: writer.records()?, ..grown };
+        TestClaim { name: "clone".to_owned(), source: clone_of("xfs"), records: writer.records()?, ..grown };
     Writer::start(pods, &clone, &["node-2"])?.verify()?;
     writer.verify()
 }
 
 /// The restored volume is thick and larger, and outlives its snapshot.
 fn snapshot_is_restored(pods: &Pods) -> Result<()> {
-    let writer = Writer::start(pods, &Claim::new("origin"), &["node-3"])?;
+    let writer = Writer::start(pods, &TestClaim::new("origin"), &["node-3"])?;
     writer.verify()?;
     let records = writer.records()?;
     pods.apply(&[json!({
@@ -68,7 +68,7 @@ fn snapshot_is_restored(pods: &Pods) -> Result<()> {
         "spec": {"volumeSnapshotClassName": "basalt", "source": {"persistentVolumeClaimName": "origin"}},
     })])?;
     let source = ready_snapshot(pods, "origin")?;
-    let claim = Claim { class: "thick", size_mib: 256, source, records, ..Claim::new("restored") };
+    let claim = TestClaim { class: "thick", size_mib: 256, source, records, ..TestClaim::new("restored") };
     let restored = Writer::start(pods, &claim, &["node-2"])?;
     ensure!(file_system_mib(pods, &restored)? > 192);
     pods.kubectl(&["delete", "volumesnapshot/origin", "--wait=false"])?;
@@ -82,11 +82,11 @@ fn snapshot_is_restored(pods: &Pods) -> Result<()> {
 
 /// Two nodes have the device at once, as in the live migration of a virtual machine.
 fn raw_block_is_shared_and_grows(pods: &Pods) -> Result<()> {
-    let claim = Claim { block: true, access: "ReadWriteMany", ..Claim::new("block") };
+    let claim = TestClaim { block: true, access: "ReadWriteMany", ..TestClaim::new("block") };
     let writer = Writer::start(pods, &claim, &["node-3"])?;
     let second = claim.hold(pods, "node-2")?;
     claim.check(pods, &second)?;
-    grow(pods, &Claim { size_mib: 256, ..claim })?;
+    grow(pods, &TestClaim { size_mib: 256, ..claim })?;
     for pod in [writer.pod(), second] {
         wait_until(&format!("{pod} sees the new size"), || {
             let bytes = pods.kubectl(&["exec", &pod, "--", "blockdev", "--getsize64", "/dev/data"])?;
@@ -102,7 +102,7 @@ pub(super) fn clone_of(claim: &str) -> Value {
 }
 
 /// Applies a claim's new size, and waits until its status has it.
-pub(super) fn grow(pods: &Pods, claim: &Claim) -> Result<()> {
+pub(super) fn grow(pods: &Pods, claim: &TestClaim) -> Result<()> {
     pods.apply(&[claim.manifest()])?;
     wait_until(&format!("claim {} has grown", claim.name), || {
         let status = &pods.get(&format!("{TESTS}/persistentvolumeclaims"), &claim.name)?["status"];

@@ -10,7 +10,7 @@ use super::{ActionError, Deleted, Input, Request, transport};
 use crate::kubernetes::Kind;
 
 /// Claim that is to be created.
-pub(super) struct Claim {
+pub(super) struct NewClaim {
     namespace: String,
     name: String,
     class: String,
@@ -85,7 +85,7 @@ pub(super) fn adoption(input: &Input<'_>, deleted: &Deleted<'_>) -> Result<Reque
     Ok(Request::create(kind, None, &name, spec))
 }
 
-impl Claim {
+impl NewClaim {
     pub(super) fn of(input: &Input<'_>) -> Result<Self, ActionError> {
         let (name, namespace) = (input.name("name")?, input.name("namespace")?);
         let (mode, access) = match input.form.get("mode") {

@@ -60,7 +60,7 @@ enum Change {
     NewVolume(Box<Request>, Option<Request>),
     Volume(volume::Change),
     Snapshot(snapshot::Change),
-    Claim(creation::Claim),
+    Claim(creation::NewClaim),
     Removal(removal::Removal),
     Disk(node::Disk),
     Mistyped(Mistyped),
@@ -144,7 +144,7 @@ impl Input<'_> {
             }
             ("add-disk", Subject::Node(it)) => return node::Disk::of(self, it).map(Change::Disk),
             ("remove-disk", Subject::Node(it)) => return Mistyped::of(self, it).map(Change::Mistyped),
-            ("create-claim", _) => return creation::Claim::of(self).map(Change::Claim),
+            ("create-claim", _) => return creation::NewClaim::of(self).map(Change::Claim),
             ("create", _) => {
                 return Ok(Change::NewVolume(Box::new(creation::volume(self)?), creation::hosts(self)?));
             }

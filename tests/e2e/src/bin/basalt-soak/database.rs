@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use basalt_crds::Size;
-use basalt_e2e::pods::{Claim, Pods, TESTS, until_running, wait_until};
+use basalt_e2e::pods::{Pods, TESTS, TestClaim, until_running, wait_until};
 use serde_json::{Value, json};
 
 /// Pod of the load.
@@ -18,8 +18,8 @@ const WORKERS: [&str; 2] = ["node-2", "node-3"];
 const SCRIPT: &str = "/ledgers/soak/database.sh";
 const NOBODY: u32 = 65534;
 
-pub(crate) fn claim() -> Claim {
-    Claim { class: "soak", size_mib: 1024, ..Claim::new("postgres") }
+pub(crate) fn claim() -> TestClaim {
+    TestClaim { class: "soak", size_mib: 1024, ..TestClaim::new("postgres") }
 }
 
 /// Returns the status of the load's Volume.
@@ -123,7 +123,7 @@ pub(crate) fn no_errors(pods: &Pods) -> Result<()> {
 /// name stays.
 pub(crate) fn verify(pods: &Pods, name: &str, count: usize) -> Result<()> {
     ensure!(count > 0, "no transaction was acknowledged");
-    let spec = pod(&Claim::new(name));
+    let spec = pod(&TestClaim::new(name));
     pods.apply(&[json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})])?;
     until_running(pods, name)?;
     pods.kubectl(&[
@@ -148,7 +148,7 @@ pub(crate) fn file_system_mib(pods: &Pods, pod: &str, blocks: &str) -> Result<u6
     Ok(pods.kubectl(&["exec", pod, "--", "sh", "-c", &script])?.trim().parse()?)
 }
 
-fn pod(claim: &Claim) -> Value {
+fn pod(claim: &TestClaim) -> Value {
     let mut spec = claim.pod(&WORKERS);
     spec["securityContext"]["runAsUser"] = json!(NOBODY);
     spec["securityContext"]["fsGroupChangePolicy"] = json!("OnRootMismatch");

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use basalt_clock::{Random, SeededRandom};
-use basalt_e2e::pods::{BASALT, Claim, OUT_OF_SERVICE, Pods, wait_until};
+use basalt_e2e::pods::{BASALT, OUT_OF_SERVICE, Pods, TestClaim, wait_until};
 use basalt_kube::Nodes;
 use basalt_wait::pause;
 use rustix::fs::{Mode, OFlags};
@@ -192,7 +192,7 @@ fn grow(pods: &Pods) -> Result<()> {
     let size = || database::file_system_mib(pods, database::POD, "%b");
     let before = wait_until("the pod answers", size)?;
     let size_mib = database::mib(&database::status(pods)?["size"])? + GROWTH_MIB;
-    pods.apply(&[Claim { size_mib, ..database::claim() }.manifest()])?;
+    pods.apply(&[TestClaim { size_mib, ..database::claim() }.manifest()])?;
     wait_until("the file system has grown", || {
         let after = size()?;
         ensure!(after >= before + GROWTH_MIB * 9 / 10, "it had {before} MiB, and has {after} MiB");

@@ -12,7 +12,7 @@ use super::{DEADLINE, kubectl};
 use crate::csi::controller::{self, Controller, MIB, ONCE};
 
 #[derive(Clone)]
-pub(super) struct Claim<'a> {
+pub(super) struct MachineClaim<'a> {
     pub(super) machine: &'a Machine<'a>,
     pub(super) name: String,
     pub(super) method: &'a str,
@@ -28,7 +28,7 @@ pub(super) struct Claim<'a> {
     pub(super) pod: String,
 }
 
-impl<'a> Claim<'a> {
+impl<'a> MachineClaim<'a> {
     /// Creates a thin volume of 320 MiB and lets the machine in.
     pub(super) fn new(machine: &'a Machine<'a>, method: &'a str, form: &'a str) -> Self {
         Self::create(machine, method, form, json!({"size": "320Mi"}))

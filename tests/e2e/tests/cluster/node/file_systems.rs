@@ -2,13 +2,14 @@
 
 use tonic::{Code, Status};
 
-use super::claim::Claim;
+use super::claim::MachineClaim;
 use super::machine::Machine;
 use crate::snapshots::bytes;
 
 pub(super) fn used_volumes_are_never_formatted(machine: &Machine) {
-    let ext4 = Claim::new(machine, "fuse", "ext4");
-    let (raw, xfs) = (Claim { form: "block", ..ext4.clone() }, Claim { form: "xfs", ..ext4.clone() });
+    let ext4 = MachineClaim::new(machine, "fuse", "ext4");
+    let (raw, xfs) =
+        (MachineClaim { form: "block", ..ext4.clone() }, MachineClaim { form: "xfs", ..ext4.clone() });
     let on_device = |commands| {
         raw.unmount();
         raw.mount();
@@ -31,7 +32,7 @@ pub(super) fn used_volumes_are_never_formatted(machine: &Machine) {
 }
 
 /// Leaves the claim, a new one with XFS, mounted.
-pub(super) fn an_interrupted_mkfs_is_repeated(claim: &Claim) {
+pub(super) fn an_interrupted_mkfs_is_repeated(claim: &MachineClaim) {
     claim.sh("echo formatted >csi/crash-at");
     claim.stage().unwrap_err();
     claim.sh("xfs_db -x -c 'sb 0' -c 'write -d inprogress 1' $(loop_devices); stop KILL csi; start_driver");
@@ -40,14 +41,19 @@ pub(super) fn an_interrupted_mkfs_is_repeated(claim: &Claim) {
 }
 
 pub(super) fn options_and_read_only(machine: &Machine) {
-    let writer = Claim { options: "noexec,commit=7", ..Claim::new(machine, "fuse", "ext4") };
-    let reader = Claim { read_only: true, pod: format!("{}/a reader.pod", machine.folder), ..writer.clone() };
-    refused(Claim { options: "fast", ..writer.clone() }.stage(), Code::Internal, "mountOptions \"fast\"");
+    let writer = MachineClaim { options: "noexec,commit=7", ..MachineClaim::new(machine, "fuse", "ext4") };
+    let reader =
+        MachineClaim { read_only: true, pod: format!("{}/a reader.pod", machine.folder), ..writer.clone() };
+    refused(
+        MachineClaim { options: "fast", ..writer.clone() }.stage(),
+        Code::Internal,
+        "mountOptions \"fast\"",
+    );
     writer.mount();
     reader.publish().and_then(|()| reader.publish()).unwrap();
     writer.write();
     machine.sh("cmp pattern a*.pod/data; not touch a*.pod/data; grep 'reader.pod ext4 ro,noexec.*commit=7' /proc/mounts");
-    refused(Claim { read_only: false, ..reader.clone() }.publish(), Code::AlreadyExists, "read-only");
+    refused(MachineClaim { read_only: false, ..reader.clone() }.publish(), Code::AlreadyExists, "read-only");
     refused(writer.unstage(), Code::FailedPrecondition, "unpublish it first");
     reader.unpublish().unwrap();
     writer.unmount();
@@ -61,12 +67,12 @@ pub(super) fn options_and_read_only(machine: &Machine) {
 }
 
 /// The copy is larger, and is taken while its source is mounted.
-pub(super) fn a_copy_mounts_beside_its_source(source: Claim) {
+pub(super) fn a_copy_mounts_beside_its_source(source: MachineClaim) {
     source.mount();
     source.write();
     let copy = source.copy();
     refused(copy.stage(), Code::Internal, "journal must be replayed");
-    Claim { options: "norecovery", ..copy.clone() }.stage().and_then(|()| copy.unstage()).unwrap();
+    MachineClaim { options: "norecovery", ..copy.clone() }.stage().and_then(|()| copy.unstage()).unwrap();
     copy.cut_off();
     copy.admit(false);
     copy.mount();
@@ -76,7 +82,7 @@ pub(super) fn a_copy_mounts_beside_its_source(source: Claim) {
     source.delete();
 }
 
-pub(super) fn trimming_gives_space_back(claim: &Claim) {
+pub(super) fn trimming_gives_space_back(claim: &MachineClaim) {
     claim.sh("yes | head -c 96M >$pod/large; sync $pod/large");
     let full = bytes(&claim.wait("filled", |status| bytes(&status["used"]) >= 96 << 20)["used"]);
     claim.sh("rm $pod/large; sync -f $pod; stop KILL csi; start_driver --trim-interval-seconds=2");

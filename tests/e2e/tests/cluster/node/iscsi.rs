@@ -8,7 +8,7 @@ use basalt_e2e::guest::Kernel;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::claim::Claim;
+use super::claim::MachineClaim;
 use super::machine::Machine;
 use super::{DEADLINE, await_value, kubectl, outages};
 
@@ -47,7 +47,7 @@ const NOTHING_IS_LEFT: &str =
 /// what iSCSI has written.
 pub(crate) fn a_claim_fails_over(cluster: &Cluster) {
     with_portals(cluster, Kernel::V6_12, |machine| {
-        let claim = Claim::replicated(machine, "iscsi", "ext4");
+        let claim = MachineClaim::replicated(machine, "iscsi", "ext4");
         let refusal = claim.stage().unwrap_err();
         assert!(refusal.message().contains("systemctl enable --now multipathd"), "{refusal}");
         machine.sh(&format!("{START_DAEMONS}; mkdir -p /host/proc; mount --bind /proc /host/proc"));
@@ -64,7 +64,7 @@ pub(crate) fn a_claim_fails_over(cluster: &Cluster) {
         claim.unmount();
         machine.sh(NOTHING_IS_LEFT);
 
-        let mut by_nvme = Claim { method: "nvme-tcp", ..claim };
+        let mut by_nvme = MachineClaim { method: "nvme-tcp", ..claim };
         by_nvme.context.insert("attach".to_owned(), by_nvme.method.to_owned());
         by_nvme.mount();
         by_nvme.verify();
@@ -76,7 +76,7 @@ pub(crate) fn a_claim_fails_over(cluster: &Cluster) {
 pub(crate) fn all_outages(cluster: &Cluster, kernel: Kernel) {
     with_portals(cluster, kernel, |machine| {
         machine.sh(START_DAEMONS);
-        let claim = Claim::unreplicated(machine, "iscsi", "ext4");
+        let claim = MachineClaim::unreplicated(machine, "iscsi", "ext4");
         claim.mount();
         claim.write();
         claim.sh("start_load $pod/load");
@@ -94,7 +94,7 @@ pub(crate) fn all_outages(cluster: &Cluster, kernel: Kernel) {
 pub(crate) fn crashes(cluster: &Cluster) {
     with_portals(cluster, Kernel::V6_1, |machine| {
         machine.sh(START_DAEMONS);
-        outages::a_crash_after_each_step(Claim::new(machine, "iscsi", "block"));
+        outages::a_crash_after_each_step(MachineClaim::new(machine, "iscsi", "block"));
         machine.sh(NOTHING_IS_LEFT);
     });
 }
@@ -147,7 +147,7 @@ pub(super) fn with_portals(cluster: &Cluster, kernel: Kernel, test: impl FnOnce(
 }
 
 /// The load goes on through the standby while the target is stopped, and still once that has woken up.
-fn the_target_hangs(claim: &Claim) {
+fn the_target_hangs(claim: &MachineClaim) {
     let cluster = claim.machine.cluster;
     let (daemon, began) = (format!("basaltd-{}", outages::target_node(claim)), Instant::now());
     crate::signal(cluster, &daemon, Signal::STOP);
@@ -158,7 +158,7 @@ fn the_target_hangs(claim: &Claim) {
     claim.sh("await_load");
 }
 
-fn the_target_moves_to_a_new_replica(claim: &Claim) {
+fn the_target_moves_to_a_new_replica(claim: &MachineClaim) {
     let (cluster, before) = (claim.machine.cluster, outages::target_node(claim));
     patch(cluster, "bv", &claim.name, &json!({"replicas": 2}));
     claim.wait("replicated", |status| status["inSync"] == "2/2");
@@ -172,7 +172,7 @@ fn the_target_moves_to_a_new_replica(claim: &Claim) {
 
 /// A write of a node that is cut off fails. The node announces its connection until the pod has left the old
 /// device.
-fn a_cut_off(claim: &Claim) {
+fn a_cut_off(claim: &MachineClaim) {
     claim.cut_off();
     claim.sh("not dd if=/dev/zero of=$data bs=4K count=1 oflag=direct conv=notrunc; await not mountpoint *.staging");
     assert!(claim.is_abnormal());

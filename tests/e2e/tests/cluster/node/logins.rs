@@ -8,12 +8,12 @@ use basalt_nvmf_tcp::host::blocking::Session;
 use basalt_nvmf_transport::{HostId, Nqn};
 use serde_json::Value;
 
-use super::claim::Claim;
+use super::claim::MachineClaim;
 use super::machine::Machine;
 use super::{kubectl, outages};
 
 /// Returns the reason why the target refuses a host that has only the node's name and identifier.
-pub(super) fn refusal_of_impostor(claim: &Claim) -> String {
+pub(super) fn refusal_of_impostor(claim: &MachineClaim) -> String {
     let object = crate::online(claim.machine.cluster, &claim.name);
     let (status, node) = (&object["status"], &object["spec"]["attachments"][0]);
     let nqn = |name: &Value| Nqn::new(name.as_str().unwrap()).unwrap();
@@ -26,12 +26,12 @@ pub(super) fn refusal_of_impostor(claim: &Claim) -> String {
         .to_string()
 }
 
-pub(super) fn await_authentication(claim: &Claim, word: &str) {
+pub(super) fn await_authentication(claim: &MachineClaim, word: &str) {
     claim.wait(word, |status| status["attachments"][0]["authentication"] == word);
 }
 
 /// Rotates a mounted claim's key under load until the first two are gone, with a crash of the driver.
-pub(super) fn keys_rotate(claim: &Claim) {
+pub(super) fn keys_rotate(claim: &MachineClaim) {
     claim.sh("start_load $pod/rotating; stop KILL csi; echo renewed >csi/crash-at");
     claim
         .sh("basalt-csi node --node=$NODE --endpoint=csi.sock --kubeconfig=kubeconfig --state-dir=$PWD/csi \
@@ -52,7 +52,7 @@ pub(super) fn keys_rotate(claim: &Claim) {
 /// A claim of the controller service is closed to the node's name from its attachment on.
 pub(super) fn nobody_gets_in_by_name(machine: &Machine) {
     machine.await_label("logins", true);
-    let claim = Claim::of_class(machine, "fuse", "ext4", &[("attach", "fuse")]);
+    let claim = MachineClaim::of_class(machine, "fuse", "ext4", &[("attach", "fuse")]);
     await_authentication(&claim, "Pending");
     assert!(refusal_of_impostor(&claim).contains("requires authentication"));
     claim.mount();
@@ -64,7 +64,8 @@ pub(super) fn nobody_gets_in_by_name(machine: &Machine) {
     claim.verify();
     claim.delete();
 
-    let claim = Claim::of_class(machine, "fuse", "ext4", &[("attach", "fuse"), ("authentication", "tls")]);
+    let claim =
+        MachineClaim::of_class(machine, "fuse", "ext4", &[("attach", "fuse"), ("authentication", "tls")]);
     let annotate = |change: &str| kubectl(machine.cluster, &["annotate", "node", &machine.name, change]);
     annotate("basalt.storage/nat-addresses=192.0.2.0/24");
     assert!(claim.stage().unwrap_err().message().contains("must be IP addresses"));
@@ -77,7 +78,7 @@ pub(super) fn nobody_gets_in_by_name(machine: &Machine) {
 /// A guest reaches the targets through a NAT, so they refuse it until its Node names that address.
 pub(super) fn another_address_is_refused(machine: &Machine) {
     let annotate = |change: &str| kubectl(machine.cluster, &["annotate", "node", &machine.name, change]);
-    let claim = Claim::new(machine, "ublk", "block");
+    let claim = MachineClaim::new(machine, "ublk", "block");
     annotate("basalt.storage/nat-addresses-");
     assert!(claim.stage().unwrap_err().message().contains("an attached node from an address"));
     annotate("basalt.storage/nat-addresses=127.0.0.1");

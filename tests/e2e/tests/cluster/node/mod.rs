@@ -20,16 +20,16 @@ use basalt_e2e::cluster::Cluster;
 use basalt_e2e::guest::Kernel;
 use basalt_wait::until;
 
-use self::claim::Claim;
+use self::claim::MachineClaim;
 use self::machine::Machine;
 
 const DEADLINE: Duration = Duration::from_secs(180);
 
 pub(super) fn crashes(cluster: &Cluster) {
     Machine::local(cluster, |machine| {
-        outages::a_crash_after_each_step(Claim::new(machine, "fuse", "ext4"));
-        outages::a_crash_after_each_step(Claim::new(machine, "fuse", "block"));
-        let claim = Claim::new(machine, "fuse", "xfs");
+        outages::a_crash_after_each_step(MachineClaim::new(machine, "fuse", "ext4"));
+        outages::a_crash_after_each_step(MachineClaim::new(machine, "fuse", "block"));
+        let claim = MachineClaim::new(machine, "fuse", "xfs");
         file_systems::an_interrupted_mkfs_is_repeated(&claim);
         claim.write();
         outages::the_initiator_ends(&claim);
@@ -49,7 +49,7 @@ pub(super) fn file_systems(cluster: &Cluster) {
         file_systems::used_volumes_are_never_formatted(machine);
         file_systems::options_and_read_only(machine);
         for form in ["ext4", "xfs"] {
-            file_systems::a_copy_mounts_beside_its_source(Claim::new(machine, "fuse", form));
+            file_systems::a_copy_mounts_beside_its_source(MachineClaim::new(machine, "fuse", form));
         }
     });
 }
@@ -68,7 +68,7 @@ pub(super) fn trims_xfs(cluster: &Cluster) {
 
 pub(super) fn linux_6_1(cluster: &Cluster) {
     Machine::guest(cluster, Kernel::V6_1, |machine| {
-        let claim = in_use(Claim::new(machine, "auto", "xfs"), "/dev/nvme");
+        let claim = in_use(MachineClaim::new(machine, "auto", "xfs"), "/dev/nvme");
         logins::await_authentication(&claim, "Address");
         outages::a_cut_off(&claim);
         claim.delete();
@@ -80,13 +80,13 @@ pub(super) fn linux_6_1(cluster: &Cluster) {
 
 pub(super) fn linux_6_12(cluster: &Cluster) {
     Machine::guest(cluster, Kernel::V6_12, |machine| {
-        let claim = in_use(Claim::new(machine, "auto", "ext4"), "/dev/nvme");
+        let claim = in_use(MachineClaim::new(machine, "auto", "ext4"), "/dev/nvme");
         logins::await_authentication(&claim, "DhChap");
         assert!(logins::refusal_of_impostor(&claim).contains("authentication failed"));
         logins::keys_rotate(&claim);
         claim.delete();
         logins::another_address_is_refused(machine);
-        in_use(Claim::new(machine, "ublk", "ext4"), "/dev/ublk").delete();
+        in_use(MachineClaim::new(machine, "ublk", "ext4"), "/dev/ublk").delete();
         machine.await_label("ublk", true);
         machine.sh("not compgen -G '/sys/class/nvme/*'; not compgen -G '/dev/ublkb*'");
     });
@@ -101,10 +101,10 @@ pub(super) fn without_multipath(cluster: &Cluster) {
         &[],
         |machine| {
             machine.await_label("nvme-tcp", "single-path");
-            let claim = in_use(Claim::unreplicated(machine, "auto", "ext4"), "/dev/nvme");
+            let claim = in_use(MachineClaim::unreplicated(machine, "auto", "ext4"), "/dev/nvme");
             outages::a_cut_off(&claim);
             claim.delete();
-            let replicated = Claim::new(machine, "auto", "ext4");
+            let replicated = MachineClaim::new(machine, "auto", "ext4");
             let refusal = replicated.stage().unwrap_err();
             assert!(refusal.message().contains("nvme_core.multipath=Y"), "{refusal}");
             replicated.delete();
@@ -116,15 +116,15 @@ pub(super) fn without_multipath(cluster: &Cluster) {
 /// Runs every outage with one method in a guest.
 pub(super) fn all_outages(cluster: &Cluster, kernel: Kernel, method: &str) {
     Machine::guest(cluster, kernel, |machine| {
-        outages::a_crash_after_each_step(Claim::new(machine, method, "xfs"));
-        let raw = Claim::new(machine, method, "block");
+        outages::a_crash_after_each_step(MachineClaim::new(machine, method, "xfs"));
+        let raw = MachineClaim::new(machine, method, "block");
         let began = Instant::now();
         raw.stage().unwrap();
         eprintln!("{}: a raw device by {method} in {:.2?}", machine.name, began.elapsed());
         raw.publish().unwrap();
         raw.grow();
         raw.delete();
-        let claim = Claim::unreplicated(machine, method, "ext4");
+        let claim = MachineClaim::unreplicated(machine, method, "ext4");
         claim.mount();
         claim.write();
         outages::the_target_moves(&claim);
@@ -140,7 +140,7 @@ pub(super) fn all_outages(cluster: &Cluster, kernel: Kernel, method: &str) {
 }
 
 /// Returns a mounted volume with data, which has grown and has outlived its daemon under load.
-fn in_use<'a>(claim: Claim<'a>, device: &str) -> Claim<'a> {
+fn in_use<'a>(claim: MachineClaim<'a>, device: &str) -> MachineClaim<'a> {
     let (machine, form) = (claim.machine, claim.form);
     let began = Instant::now();
     claim.mount();

@@ -5,10 +5,10 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::claim::Claim;
+use super::claim::MachineClaim;
 use super::kubectl;
 
-pub(super) fn a_crash_after_each_step(claim: Claim) {
+pub(super) fn a_crash_after_each_step(claim: MachineClaim) {
     let crash = |step: &str, call: &dyn Fn() -> Result<(), Status>| {
         claim.sh(&format!("echo {step} >csi/crash-at"));
         let error = call().expect_err(step);
@@ -41,7 +41,7 @@ pub(super) fn a_crash_after_each_step(claim: Claim) {
 }
 
 /// The next pod gets a new device, though kubelet does not stage again.
-pub(super) fn the_initiator_ends(claim: &Claim) {
+pub(super) fn the_initiator_ends(claim: &MachineClaim) {
     claim.sh("stop KILL initiator; start_initiator");
     assert!(claim.is_abnormal());
     claim.unpublish().and_then(|()| claim.publish()).unwrap();
@@ -49,7 +49,7 @@ pub(super) fn the_initiator_ends(claim: &Claim) {
     assert!(!claim.is_abnormal());
 }
 
-pub(super) fn a_reboot(claim: &Claim) {
+pub(super) fn a_reboot(claim: &MachineClaim) {
     claim.sh("lose_power; start_driver; start_initiator");
     claim.machine.await_connections(0);
     claim.mount();
@@ -57,7 +57,7 @@ pub(super) fn a_reboot(claim: &Claim) {
 }
 
 /// A write that the node makes while it is cut off fails, and does not land when the node is let in again.
-pub(super) fn a_cut_off(claim: &Claim) {
+pub(super) fn a_cut_off(claim: &MachineClaim) {
     claim.sh("kill -STOP $(<csi.pid)");
     claim.cut_off();
     claim.sh(
@@ -74,14 +74,14 @@ pub(super) fn a_cut_off(claim: &Claim) {
 
 /// A new Node of the same name does not connect as the old one, which may still write. Leaves the claim
 /// unmounted.
-pub(super) fn the_machine_is_replaced(claim: &Claim) {
+pub(super) fn the_machine_is_replaced(claim: &MachineClaim) {
     claim.unmount();
     kubectl(claim.machine.cluster, &["delete", "node", &claim.machine.name]);
     claim.machine.register();
     assert!(claim.stage().unwrap_err().message().contains("an earlier Node"));
 }
 
-pub(super) fn the_daemon_is_killed(claim: &Claim) {
+pub(super) fn the_daemon_is_killed(claim: &MachineClaim) {
     let (cluster, process) = (claim.machine.cluster, format!("basaltd-{}", target_node(claim)));
     let killed = cluster.pid(&process).unwrap();
     crate::signal(cluster, &process, Signal::KILL);
@@ -89,7 +89,7 @@ pub(super) fn the_daemon_is_killed(claim: &Claim) {
 }
 
 /// The target moves to another port and back under load.
-pub(super) fn the_target_moves(claim: &Claim) {
+pub(super) fn the_target_moves(claim: &MachineClaim) {
     let (cluster, node) = (claim.machine.cluster, target_node(claim));
     let listen = |listeners: Value, port: &Value| {
         kubectl(
@@ -118,7 +118,7 @@ pub(super) fn the_target_moves(claim: &Claim) {
 }
 
 /// For nvme-tcp in a guest. The shell's own connection does not use 127.0.0.1, and stays.
-pub(super) fn a_shutdown_without_network(claim: &Claim) {
+pub(super) fn a_shutdown_without_network(claim: &MachineClaim) {
     let limit = "cat /sys/class/nvme/*/ctrl_loss_tmo";
     assert_eq!(claim.sh(&format!("stop TERM csi; {limit}; start_driver --pod=deleted")), "10");
     claim.stage().unwrap();
@@ -130,6 +130,6 @@ pub(super) fn a_shutdown_without_network(claim: &Claim) {
     claim.verify();
 }
 
-pub(super) fn target_node(claim: &Claim) -> String {
+pub(super) fn target_node(claim: &MachineClaim) -> String {
     crate::online(claim.machine.cluster, &claim.name)["status"]["targetNode"].as_str().unwrap().to_owned()
 }

@@ -5,7 +5,7 @@ use basalt_e2e::control_plane::ControlPlane;
 use basalt_e2e::guest::Kernel;
 use serde_json::json;
 
-use super::claim::Claim;
+use super::claim::MachineClaim;
 use super::machine::Machine;
 
 const START: &str = "modprobe -a crc32_generic dummy rdma_rxe rdma_ucm nvme-rdma
@@ -31,7 +31,7 @@ pub(crate) fn both_hosts_take_rdma_and_fall_back() {
             plane.port
         ));
         plane.cluster.apply_spec("StorageNode", "storage", &node).unwrap();
-        let claims = ["nvme-tcp", "ublk"].map(|method| Claim::new(machine, method, "block"));
+        let claims = ["nvme-tcp", "ublk"].map(|method| MachineClaim::new(machine, method, "block"));
         for claim in &claims {
             claim.wait("served by RDMA", |status| status["rdmaPaths"][0]["address"] == "10.9.0.1");
             claim.mount();
@@ -53,6 +53,6 @@ pub(crate) fn both_hosts_take_rdma_and_fall_back() {
             claim.sh("timeout 150 dd if=$data bs=256K count=1 iflag=direct | cmp - pattern");
         }
         machine.sh("only_tcp() { [ \"$(cat /sys/class/nvme/*/transport)\" = tcp ]; }; await only_tcp");
-        claims.into_iter().for_each(Claim::delete);
+        claims.into_iter().for_each(MachineClaim::delete);
     });
 }

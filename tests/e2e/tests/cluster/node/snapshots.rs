@@ -2,14 +2,14 @@
 
 use serde_json::{Value, json};
 
-use super::claim::Claim;
+use super::claim::MachineClaim;
 use super::machine::Machine;
 use super::{DEADLINE, kubectl};
 
 pub(super) fn have_what_the_pod_wrote(machine: &Machine) {
     machine.sh("basalt-csi guard --state-dir=csi &>thaw.log & await test -e csi/watchdog");
     machine.await_label("quiesce", true);
-    let claim = Claim::new(machine, "fuse", "ext4");
+    let claim = MachineClaim::new(machine, "fuse", "ext4");
     claim.mount();
     claim.sh("cp pattern $data");
     let copy = claim.copy();

@@ -3,13 +3,13 @@
 use basalt_crds::trim::{REPORT_ANNOTATION, REQUEST_ANNOTATION};
 use serde_json::Value;
 
-use super::claim::Claim;
+use super::claim::MachineClaim;
 use super::machine::Machine;
 use super::{DEADLINE, kubectl};
 use crate::snapshots::bytes;
 
 pub(super) fn each_request_is_answered_once(machine: &Machine) {
-    let claim = Claim::new(machine, "fuse", "ext4");
+    let claim = MachineClaim::new(machine, "fuse", "ext4");
     ask(&claim, "early");
     claim.mount();
     assert!(outcome(&claim, "early", "Trimmed")["bytes"].as_u64().unwrap() > 200 << 20);
@@ -27,14 +27,14 @@ pub(super) fn each_request_is_answered_once(machine: &Machine) {
     is_skipped(&claim, "read-only");
     claim.verify();
     claim.unmount();
-    let raw = Claim { form: "block", ..claim };
+    let raw = MachineClaim { form: "block", ..claim };
     raw.mount();
     is_skipped(&raw, "raw block");
     raw.delete();
 }
 
 pub(super) fn xfs_gives_space_back(machine: &Machine) {
-    let claim = Claim::new(machine, "fuse", "xfs");
+    let claim = MachineClaim::new(machine, "fuse", "xfs");
     claim.mount();
     claim.write();
     claim.sh("yes | head -c 128M >$pod/large; sync $pod/large");
@@ -49,14 +49,14 @@ pub(super) fn xfs_gives_space_back(machine: &Machine) {
     claim.delete();
 }
 
-fn ask(claim: &Claim, request: &str) {
+fn ask(claim: &MachineClaim, request: &str) {
     let annotation = format!("{REQUEST_ANNOTATION}={request}");
     kubectl(claim.machine.cluster, &["annotate", "--overwrite", "bv", &claim.name, &annotation]);
 }
 
 /// Waits for the last report of a request, which must have this state.
 #[track_caller]
-fn outcome(claim: &Claim, request: &str, state: &str) -> Value {
+fn outcome(claim: &MachineClaim, request: &str, state: &str) -> Value {
     let mut report = Value::Null;
     let has_ended = |volume: &Value| {
         report =
@@ -69,7 +69,7 @@ fn outcome(claim: &Claim, request: &str, state: &str) -> Value {
 }
 
 #[track_caller]
-fn is_skipped(claim: &Claim, reason: &str) {
+fn is_skipped(claim: &MachineClaim, reason: &str) {
     ask(claim, reason);
     let report = outcome(claim, reason, "Skipped");
     assert!(report["message"].as_str().unwrap().contains(reason), "{report}");

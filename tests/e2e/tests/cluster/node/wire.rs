@@ -13,7 +13,7 @@ use basalt_e2e::guest::Kernel;
 use basalt_e2e::packages;
 use serde_json::json;
 
-use super::claim::Claim;
+use super::claim::MachineClaim;
 use super::logins::{await_authentication, keys_rotate};
 use super::machine::Machine;
 use super::{iscsi, outages};
@@ -53,7 +53,8 @@ pub(crate) fn old_linux_has_digests(cluster: &Cluster) {
         let claim = is_protected(machine, "auto", "Address", BEYOND_RETRIES);
         claim.sh(&format!("{HAS_STABLE_WRITES}; {CHANGE_IN_FLIGHT}"));
         claim.delete();
-        let secret = Claim::create(machine, "auto", "block", json!({"size": "64Mi", "encrypted": true}));
+        let secret =
+            MachineClaim::create(machine, "auto", "block", json!({"size": "64Mi", "encrypted": true}));
         secret.mount();
         await_authentication(&secret, "Tls");
         secret.delete();
@@ -73,7 +74,8 @@ pub(crate) fn new_linux_encrypts(cluster: &Cluster) {
         let claim = is_protected(machine, "auto", "DhChap", BEYOND_RETRIES);
         claim.sh(&format!("{HAS_STABLE_WRITES}; {CHANGE_IN_FLIGHT}"));
         claim.delete();
-        let secret = Claim::create(machine, "auto", "block", json!({"size": "64Mi", "encrypted": true}));
+        let secret =
+            MachineClaim::create(machine, "auto", "block", json!({"size": "64Mi", "encrypted": true}));
         // After a reboot, the initiator may start later than the driver.
         machine.sh("stop KILL initiator; { sleep 10; start_initiator; } &>/dev/null &");
         secret.mount();
@@ -85,7 +87,7 @@ pub(crate) fn new_linux_encrypts(cluster: &Cluster) {
         let claim = is_protected(machine, "nvme-tcp", "Tls", 1);
         claim.sh(CHANGE_IN_FLIGHT);
         claim.delete();
-        let claim = Claim::new(machine, "auto", "ext4");
+        let claim = MachineClaim::new(machine, "auto", "ext4");
         claim.mount();
         claim.write();
         claim.sh("grep '^/dev/nvme.* '$pod /proc/mounts");
@@ -106,8 +108,13 @@ pub(crate) fn new_linux_encrypts(cluster: &Cluster) {
 
 /// Writes a block of a new claim, whose first `flips` attempts the relay damages. The write succeeds, the
 /// volume has the right bytes, and the relay can read them only without TLS. Returns the claim, mounted.
-fn is_protected<'a>(machine: &'a Machine, method: &'a str, authentication: &str, flips: u32) -> Claim<'a> {
-    let claim = Claim::create(machine, method, "block", json!({"size": "64Mi", "replicas": 1}));
+fn is_protected<'a>(
+    machine: &'a Machine,
+    method: &'a str,
+    authentication: &str,
+    flips: u32,
+) -> MachineClaim<'a> {
+    let claim = MachineClaim::create(machine, method, "block", json!({"size": "64Mi", "replicas": 1}));
     let paths = if method == "iscsi" { "portals" } else { "paths" };
     let status = claim.wait("served", |status| status[paths][0].is_object());
     let relay = Relay::before(status[paths][0]["port"].as_u64().unwrap());

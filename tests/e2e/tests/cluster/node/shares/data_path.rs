@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::server::Server;
 use crate::node::DEADLINE;
-use crate::node::claim::Claim;
+use crate::node::claim::MachineClaim;
 use crate::snapshots::bytes;
 
 const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/pods/nfs_client.py");
@@ -64,8 +64,11 @@ pub(super) fn print_throughput(server: &Server) {
         shared.extend([64; 5].map(|mib| rates(server, mib)));
         server.sh("end_pod TERM");
         let machine = server.machine();
-        let claim =
-            Claim { machine, pod: format!("{}/plain.pod", machine.folder), ..server.volumes[0].clone() };
+        let claim = MachineClaim {
+            machine,
+            pod: format!("{}/plain.pod", machine.folder),
+            ..server.volumes[0].clone()
+        };
         claim.mount();
         server.sh(&format!("start_plain_pod $index {}", claim.pod));
         plain.extend([64; 5].map(|mib| rates(server, mib)));

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use self::server::Server;
 use super::await_value;
-use super::claim::Claim;
+use super::claim::MachineClaim;
 use super::machine::Machine;
 
 const OPERATOR_WAITS: Duration = Duration::from_secs(15);
@@ -79,7 +79,7 @@ fn with_server(cluster: &Cluster, file_system: &'static str, spec: Value, test: 
 }
 
 /// Connects a guest to the pods' network, and returns its claim.
-fn join<'a>(server: &Server<'a>, guest: &'a Machine<'a>, index: usize) -> Claim<'a> {
+fn join<'a>(server: &Server<'a>, guest: &'a Machine<'a>, index: usize) -> MachineClaim<'a> {
     server.sh(&format!("ip address add 10.66.{index}.1/24 dev tap{index}; ip link set tap{index} up"));
     guest.define(include_str!("words.sh"));
     guest.sh(&format!(
@@ -89,7 +89,7 @@ fn join<'a>(server: &Server<'a>, guest: &'a Machine<'a>, index: usize) -> Claim<
     ));
     guest.await_label("nfs", true);
     let published = [(SHARE_ADDRESS.to_owned(), "10.96.0.1".to_owned())].into();
-    Claim {
+    MachineClaim {
         machine: guest,
         pod: format!("{}/share.pod", guest.folder),
         published,
@@ -101,7 +101,7 @@ fn client(index: usize, read_only: bool) -> Value {
     json!({"addresses": [format!("10.66.{index}.2"), format!("10.67.{index}.2")], "readOnly": read_only})
 }
 
-fn only_published_nodes_mount(server: &Server, [one, two]: &[Claim; 2]) {
+fn only_published_nodes_mount(server: &Server, [one, two]: &[MachineClaim; 2]) {
     let (first, second) = (one.machine.name.as_str(), two.machine.name.as_str());
     server.publish(json!({first: client(0, false)}));
     one.mount();
@@ -118,14 +118,15 @@ fn only_published_nodes_mount(server: &Server, [one, two]: &[Claim; 2]) {
     two.mount();
 }
 
-fn it_works_as_other_claims(server: &Server, [one, two]: &[Claim; 2]) {
+fn it_works_as_other_claims(server: &Server, [one, two]: &[MachineClaim; 2]) {
     // The steps of kubelet for fsGroup and subPath.
     one.sh("mkdir $pod/sub; chgrp 2000 $pod/sub; chmod 2770 $pod/sub");
     two.sh("mkdir /part; mount --bind $pod/sub /part; user='setpriv --reuid=1000 --regid=1000'
         not $user --clear-groups touch /part/file; $user --groups=2000 touch /part/file; umount /part");
     assert_eq!(one.sh("stat -c %u:%g $pod/sub/file"), "1000:2000");
 
-    let reader = Claim { read_only: true, pod: format!("{}/reader.pod", one.machine.folder), ..one.clone() };
+    let reader =
+        MachineClaim { read_only: true, pod: format!("{}/reader.pod", one.machine.folder), ..one.clone() };
     reader.publish().unwrap();
     reader.verify();
     reader.sh("not touch $data");
@@ -137,7 +138,7 @@ fn it_works_as_other_claims(server: &Server, [one, two]: &[Claim; 2]) {
     assert!(one.is_grown());
 }
 
-fn work_goes_on(server: &Server, claims: &[Claim; 2]) {
+fn work_goes_on(server: &Server, claims: &[MachineClaim; 2]) {
     let [one, two] = claims;
     one.sh("touch $pod/held $pod/list; work hold perl client.pl hold $pod/held");
     two.sh("work contend perl client.pl contend $pod/held");
@@ -211,7 +212,7 @@ fn faults(server: &Server, survived: impl Fn(&str)) {
     fenced.sh("kill -CONT $(<csi.pid); end_pod KILL; await not mounts");
 }
 
-fn nothing_hangs_without_a_server(server: &Server, [one, two]: &[Claim; 2]) {
+fn nothing_hangs_without_a_server(server: &Server, [one, two]: &[MachineClaim; 2]) {
     two.unmount();
     server.sh("ip link set $link down");
     one.sh("stop KILL csi; start_driver");

@@ -7,14 +7,14 @@ use basalt_crds::share::{REPORT_ANNOTATION, REQUEST_ANNOTATION, Report, STATE_AN
 use basalt_wait::until;
 use serde_json::{Value, json};
 
-use crate::node::claim::Claim;
+use crate::node::claim::MachineClaim;
 use crate::node::machine::Machine;
 use crate::node::{DEADLINE, kubectl};
 
 pub(super) struct Server<'a> {
     machines: [&'a Machine<'a>; 2],
     /// The shared volume, and its companion.
-    pub(super) volumes: [Claim<'a>; 2],
+    pub(super) volumes: [MachineClaim<'a>; 2],
     term: Cell<usize>,
     revision: Cell<u64>,
     clients: RefCell<Value>,
@@ -25,8 +25,8 @@ pub(super) struct Server<'a> {
 impl<'a> Server<'a> {
     /// Serves a new volume on the first machine.
     pub(super) fn new(machines: [&'a Machine<'a>; 2], file_system: &'a str, spec: Value) -> Self {
-        let companion = Claim::create(machines[0], "fuse", "ext4", json!({"size": "32Mi"}));
-        let volumes = [Claim::create(machines[0], "fuse", file_system, spec), companion];
+        let companion = MachineClaim::create(machines[0], "fuse", "ext4", json!({"size": "32Mi"}));
+        let volumes = [MachineClaim::create(machines[0], "fuse", file_system, spec), companion];
         let server = Self {
             machines,
             volumes,
@@ -60,12 +60,12 @@ impl<'a> Server<'a> {
 
     /// Cuts the machine off from both volumes, and starts a server on the other.
     pub(super) fn replace(&self) {
-        self.volumes.iter().rev().for_each(Claim::cut_off);
+        self.volumes.iter().rev().for_each(MachineClaim::cut_off);
         self.note("the volumes are detached");
         self.term.update(|term| term + 1);
         self.machine().await_connections(0);
         for volume in &self.volumes {
-            Claim { machine: self.machine(), ..volume.clone() }.admit(false);
+            MachineClaim { machine: self.machine(), ..volume.clone() }.admit(false);
         }
         self.note("the volumes are attached");
         self.start();
@@ -109,7 +109,7 @@ impl<'a> Server<'a> {
         kubectl(cluster, &["annotate", "bv", &self.volumes[0].name, &format!("{STATE_ANNOTATION}-")]);
         self.sh("await not supervisor; nothing_is_left");
         kubectl(cluster, &["delete", "leases", "--selector=test=share"]);
-        self.volumes.into_iter().for_each(Claim::delete);
+        self.volumes.into_iter().for_each(MachineClaim::delete);
     }
 
     fn start(&self) {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::server::Server;
-use crate::node::claim::Claim;
+use crate::node::claim::MachineClaim;
 use crate::node::{DEADLINE, kubectl};
 
 /// Start of a writer that keeps its file open, since any close would flush it. Periodic writeback is put off.
@@ -15,7 +15,7 @@ const WRITE: &str = r#"echo 60000 >/proc/sys/vm/dirty_writeback_centisecs
         $pod/open-$NODE <>open.fifo &>open.log &
     await test -d open.done"#;
 
-pub(super) fn flush_open_files(server: &Server, claims: &[Claim; 2]) {
+pub(super) fn flush_open_files(server: &Server, claims: &[MachineClaim; 2]) {
     let (cluster, volume) = (server.machine().cluster, &server.volumes[0].name);
     server.machine().await_label("quiesce", true);
     for claim in claims {
