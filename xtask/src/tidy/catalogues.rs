@@ -35,6 +35,7 @@ const NO_REASONS: &[&str] = &[
     "Pi",
     "Snapshot",
     "StorageNode",
+    "Stored",
     "String",
     "Ti",
     "Unsafe",
