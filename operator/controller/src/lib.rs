@@ -33,4 +33,5 @@ pub mod schedules;
 pub mod settings;
 pub mod store;
 pub mod watch_cache;
+mod watch_errors;
 pub mod waves;

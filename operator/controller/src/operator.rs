@@ -37,6 +37,7 @@ use crate::reconcile::{Context, reconcile_cached, retry_after_error};
 use crate::schedules::Schedules;
 use crate::store::Store;
 use crate::watch_cache::{Touched, WatchCache};
+use crate::watch_errors::WatchErrors;
 use crate::waves::Waves;
 
 /// Maximum number of objects of one kind that are reconciled at once, which bounds the size of a wave.
@@ -262,7 +263,7 @@ where
     let cache = controller.store();
     let policy =
         |object: Arc<K>, error: &_, context: Arc<Context<C>>| retry_after_error(&*object, error, &context);
-    let backoff = Arc::clone(&context.backoff);
+    let (backoff, mut errors) = (Arc::clone(&context.backoff), WatchErrors::default());
     let run = controller.run(reconcile_cached::<K, C>, policy, context).for_each(move |result| {
         match result {
             // The error policy has logged it.
@@ -271,9 +272,7 @@ where
             Err(kube_runtime::controller::Error::ObjectNotFound(object)) => {
                 backoff.reset(&format!("{}/{}", K::WORD, object.name));
             }
-            Err(error) => {
-                tracing::warn!(kind = K::WORD, %error, "the watch was interrupted; it resumes automatically");
-            }
+            Err(error) => errors.log(K::WORD, &error),
         }
         std::future::ready(())
     });

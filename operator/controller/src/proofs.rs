@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::install::objects::OWNER;
 use crate::keys::random;
+use crate::watch_errors::WatchErrors;
 
 /// Name of the Secret with the sealing key, and of its entry.
 const SEALING_SECRET: &str = "basalt-sealing-key";
@@ -102,14 +103,13 @@ impl ProofReader {
         let api =
             Api::<PartialObjectMeta<Secret>>::namespaced(self.api.clone().into_client(), &self.namespace);
         let config = watcher::Config::default().fields(&format!("type={SECRET_TYPE}"));
-        let (mut changes, mut is_told) = (pin!(watcher(api, config).touched_objects()), false);
+        let (mut changes, mut errors) =
+            (pin!(watcher(api, config).touched_objects()), WatchErrors::default());
         while let Some(change) = changes.next().await {
             let name = match change {
                 Ok(secret) => secret.name_any(),
                 Err(error) => {
-                    if !std::mem::replace(&mut is_told, true) {
-                        tracing::warn!(%error, "the Secrets of hosts cannot be watched; their changes may take minutes");
-                    }
+                    errors.log("Secret", &error);
                     sleep(WATCH_PAUSE).await;
                     continue;
                 }

@@ -32,6 +32,7 @@ use crate::meters;
 use crate::operator::Operator;
 use crate::reconcile::Context;
 use crate::watch_cache::WatchCache;
+use crate::watch_errors::WatchErrors;
 
 /// Pause between two plans while no action ends.
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
@@ -137,17 +138,14 @@ where
 {
     let (cache, writer) = reflector::store();
     let events = watcher(Api::<K>::all(kube), watcher::Config::default()).backoff(WatchPauses::new());
-    let mut is_told = false;
-    let watch = events.modify(|object| object.meta_mut().managed_fields = None).reflect(writer).for_each(move |event| {
-        match event {
-            Err(error) if !is_told => {
-                tracing::warn!(kind = %K::kind(&()), %error, "backups wait for this watch; will try again");
-                is_told = true;
+    let mut errors = WatchErrors::default();
+    let watch = events.modify(|object| object.meta_mut().managed_fields = None).reflect(writer).for_each(
+        move |event| {
+            if let Err(error) = event {
+                errors.log(&K::kind(&()), &error);
             }
-            Err(_) | Ok(watcher::Event::Init) => (),
-            Ok(_) => is_told = false,
-        }
-        std::future::ready(())
-    });
+            std::future::ready(())
+        },
+    );
     (cache, watch)
 }

@@ -31,6 +31,7 @@ use tokio::sync::{Notify, watch};
 use crate::backoff::WatchPauses;
 use crate::election::{Election, ElectionConfig};
 use crate::leadership::Leadership;
+use crate::watch_errors::WatchErrors;
 use connection::Connection;
 use drains::Drains;
 use objects::Objects;
@@ -223,7 +224,12 @@ async fn lead(
 /// Returns a watch that logs its errors and goes on after them.
 fn follow<K>(api: Api<K>) -> impl futures::Stream<Item = watcher::Result<watcher::Event<K>>>
 where
-    K: kube::Resource + Clone + std::fmt::Debug + serde::de::DeserializeOwned + Send + 'static,
+    K: kube::Resource<DynamicType = ()>
+        + Clone
+        + std::fmt::Debug
+        + serde::de::DeserializeOwned
+        + Send
+        + 'static,
 {
     follow_labelled(api, "")
 }
@@ -234,13 +240,21 @@ fn follow_labelled<K>(
     labels: &str,
 ) -> impl futures::Stream<Item = watcher::Result<watcher::Event<K>>>
 where
-    K: kube::Resource + Clone + std::fmt::Debug + serde::de::DeserializeOwned + Send + 'static,
+    K: kube::Resource<DynamicType = ()>
+        + Clone
+        + std::fmt::Debug
+        + serde::de::DeserializeOwned
+        + Send
+        + 'static,
 {
-    watcher(api, watcher::Config::default().labels(labels)).backoff(WatchPauses::new()).inspect(|event| {
-        if let Err(error) = event {
-            tracing::warn!(%error, "a watch of the installer was interrupted; it resumes automatically");
-        }
-    })
+    let mut errors = WatchErrors::default();
+    watcher(api, watcher::Config::default().labels(labels)).backoff(WatchPauses::new()).inspect(
+        move |event| {
+            if let Err(error) = event {
+                errors.log(&K::kind(&()), error);
+            }
+        },
+    )
 }
 
 fn report_failure(gate: &Gate, why: String) {
