@@ -280,12 +280,29 @@ impl World {
         match self.random.below(14) {
             12 => self.restore_volume(number),
             13 => self.purge(number),
-            0..2 => self.take_snapshot(number),
+            0 => self.take_snapshot(number),
+            1 => self.take_snapshot_on_slow_disks(number),
             2..4 => self.restore_snapshot(number),
             4 => self.delete_snapshot(number),
             5 => self.grow_volume(number),
             _ => self.change_volume(number),
         }
+    }
+
+    /// Orders a snapshot while some writes take longer than the snapshot itself. If it did not wait for them,
+    /// a later write would copy their chunk without them.
+    fn take_snapshot_on_slow_disks(&mut self, number: usize) {
+        let late = Chance { numerator: 1, denominator: 8 };
+        let delay = Duration::from_millis(20)..Duration::from_millis(200);
+        let node = self.fleet.node(self.nodes[number].machine);
+        for path in &self.disks[number] {
+            let faults = DiskFaults { late, delay: delay.clone(), ..DiskFaults::default() };
+            self.fleet.world.set_disk_faults(node, path.as_ref(), faults);
+        }
+        event!("the disks of node {number} are slow");
+        let length = self.millis(5, 20);
+        self.later(length, Later::DiskWorks(number));
+        self.later(length, Later::TakeSnapshot(number));
     }
 
     /// Creates a volume, or deletes or changes one.

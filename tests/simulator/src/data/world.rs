@@ -120,6 +120,8 @@ pub enum Later {
     Heal,
     /// A disk works again.
     DiskWorks(usize),
+    /// A snapshot is ordered on a node.
+    TakeSnapshot(usize),
     /// A disk of a node is taken away, and the node ends.
     DiskAway(usize),
     /// All disks of a node are back, and the node ends once more, as it opens them only at its start.
@@ -384,6 +386,7 @@ impl World {
                     );
                 }
             }
+            Later::TakeSnapshot(number) => self.take_snapshot(number),
             Later::DiskAway(number) => self.take_disk(number),
             Later::DiskBack(number) => self.bring_disks(number),
             Later::SetCache(number, cache) => self.scripts[number].set_cache(cache),
