@@ -4,7 +4,7 @@
 use basalt_crds::share;
 use basalt_model::{
     CommittedSpace, Cores, DiskHealth, IoLimits, Node, PathObserved, Placement, PoolObserved, Problem,
-    ReclaimPolicy, ReplicaView, Snapshot, Volume, VolumeState,
+    ProblemReason, ReclaimPolicy, ReplicaView, Snapshot, Volume, VolumeState,
 };
 use serde_json::{Value, json};
 
@@ -162,7 +162,7 @@ pub(crate) fn snapshot(snapshot: &Snapshot) -> Value {
 }
 
 /// Returns reason and message of an unhealthy state.
-pub(crate) fn why(state: &VolumeState) -> (Option<&String>, Option<&String>) {
+pub(crate) fn why(state: &VolumeState) -> (Option<&ProblemReason>, Option<&String>) {
     match state {
         VolumeState::Degraded { reason, message }
         | VolumeState::Unavailable { reason, message }

@@ -7,7 +7,7 @@ use crate::api::{Hello, SessionRefusal};
 use crate::member::Member;
 use crate::pending::Topic;
 use basalt_clock::{Instant, mark};
-use basalt_model::{Body, InstanceId, NodeName, Problem, ReportNode};
+use basalt_model::{Body, InstanceId, NodeName, Problem, ProblemReason, ReportNode};
 use basalt_raft::Disk;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -118,7 +118,7 @@ impl<D: Disk> Member<D> {
             }
             other => format!("its daemon was refused: {other}; update the older of the two"),
         };
-        Some(Problem { reason: Problem::DAEMON_REFUSED.to_owned(), message })
+        Some(Problem { reason: ProblemReason::DaemonRefused, message })
     }
 
     /// Forgets daemons that have stopped retrying, and updates the problem of nodes without a session.
@@ -175,6 +175,6 @@ impl<D: Disk> Member<D> {
 
 /// Replaces the refusal problem. It is listed first, since it explains the node's other problems.
 pub(crate) fn set_problem(problems: &mut Vec<Problem>, problem: Option<Problem>) {
-    problems.retain(|problem| problem.reason != Problem::DAEMON_REFUSED);
+    problems.retain(|problem| problem.reason != ProblemReason::DaemonRefused);
     problems.splice(0..0, problem);
 }

@@ -7,8 +7,9 @@ use crate::pending::{Purpose, Topic};
 use crate::refused::{RefusedDaemons, set_problem};
 use basalt_clock::{Instant, mark, planted};
 use basalt_model::{
-    Body, Change, DataKey, Epoch, KeepReservation, Liveness, NewerCopy, Node, NodeName, NodeObserved, Report,
-    ReportNode, Reservation, Revision, SpaceReport, TrashObserved, VolumeHealth, VolumeId, VolumeObserved,
+    Body, Change, DataKey, Epoch, KeepReservation, Liveness, NewerCopy, Node, NodeName, NodeObserved,
+    ProblemReason, Report, ReportNode, Reservation, Revision, SpaceReport, TrashObserved, VolumeHealth,
+    VolumeId, VolumeObserved,
 };
 use basalt_raft::Disk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -508,7 +509,7 @@ impl<D: Disk> Member<D> {
             let mut seen = seen.clone();
             seen.replica.iter_mut().for_each(|replica| replica.mirror = None);
             let health = VolumeHealth::Unavailable {
-                reason: "NotReported".to_owned(),
+                reason: ProblemReason::NotReported,
                 message: format!("node {} does not report it", node.name),
             };
             volumes.insert(

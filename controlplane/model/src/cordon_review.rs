@@ -8,7 +8,8 @@ use crate::command::FeatureLevel;
 use crate::data::{DatasetRef, Lifecycle, Need, Replica, Snapshot, Stage, Volume};
 use crate::ids::{MemberId, NodeName};
 use crate::nodes::{
-    Cordon, CordonPhase, CordonReview, CordonTransition, Drain, DrainPolicy, Node, Presence, Problem, space,
+    Cordon, CordonPhase, CordonReview, CordonTransition, Drain, DrainPolicy, Node, Presence, Problem,
+    ProblemReason, space,
 };
 use crate::state::State;
 use basalt_desired::{PoolHealth, ReplicaRole};
@@ -50,7 +51,7 @@ impl State {
             node.name_bound_guests(node.observed.sockets.keys().filter_map(|id| self.volumes().get(id)))?;
         let message =
             format!("the vfio-user guests of the volumes {named} would lose their disks: stop them");
-        Some(Problem::new("GuestsRunning", message))
+        Some(Problem::new(ProblemReason::GuestsRunning, message))
     }
 
     pub(crate) fn verdict(
@@ -62,7 +63,7 @@ impl State {
     ) -> CordonTransition {
         let (survey, from) = (Survey { state: self, node, cordon, presence }, cordon.phase);
         if from == CordonPhase::Returning {
-            let obstacle = survey.backlog().map(|why| Problem::new("NodeReturning", why));
+            let obstacle = survey.backlog().map(|why| Problem::new(ProblemReason::NodeReturning, why));
             let to = obstacle.is_some().then_some(from);
             return CordonTransition { node: node.clone(), from, to, obstacle, warning: None };
         }
@@ -165,7 +166,7 @@ impl<'a> Survey<'a> {
         let first = needing.next()?;
         let (name, more, remedy) = (&first.name, and_more(needing.count()), self.remedy(first));
         Some(Problem::new(
-            "LastReplica",
+            ProblemReason::LastReplica,
             format!("it has the last usable in-sync replica of volume {name}{more}: {remedy}"),
         ))
     }
@@ -179,7 +180,7 @@ impl<'a> Survey<'a> {
             "it has the only replica of volume {name}{more}: add a storage node, or accept the outage by \
              setting the volume's spec.replicas to 1"
         );
-        Some(Problem::new("OnlyReplica", message))
+        Some(Problem::new(ProblemReason::OnlyReplica, message))
     }
 
     fn single_copy(&self) -> Option<Problem> {
@@ -188,7 +189,7 @@ impl<'a> Survey<'a> {
             "it has the only copy of {copies}: add a replica, move the data with `kubectl basalt drain {node}`, \
              or set drainPolicy to Standard"
         );
-        Some(Problem::new("SingleCopy", message))
+        Some(Problem::new(ProblemReason::SingleCopy, message))
     }
 
     /// Returns the problem of a volume that would have two replicas out of service. Every member checks a
@@ -207,7 +208,7 @@ impl<'a> Survey<'a> {
         let (name, more, remedy) = (&first.name, and_more(short.count()), self.remedy(first));
         let message =
             format!("without it, volume {name}{more} has one of three replicas in service: {remedy}");
-        Some(Problem::new("TooFewReplicas", message))
+        Some(Problem::new(ProblemReason::TooFewReplicas, message))
     }
 
     /// Returns the way to another in-sync replica of a volume.
@@ -286,9 +287,11 @@ impl<'a> Survey<'a> {
             it.replicas.obstacle(node).map(|why| format!("{} cannot move: {why}", it.title()))
         });
         Some(match stuck {
-            Some(why) => Problem::new("EvictionBlocked", format!("{why}; repair that, or add a node")),
+            Some(why) => {
+                Problem::new(ProblemReason::EvictionBlocked, format!("{why}; repair that, or add a node"))
+            }
             None => Problem::new(
-                "Evicting",
+                ProblemReason::Evicting,
                 format!("{first}{} must move to other nodes first: wait", and_more(remaining().count() - 1)),
             ),
         })
@@ -318,7 +321,7 @@ impl<'a> Survey<'a> {
                 others.filter_map(remedy).next().unwrap_or_else(|| "add members on other nodes".to_owned());
             let all = voters.len();
             Problem::new(
-                "MajorityNeeded",
+                ProblemReason::MajorityNeeded,
                 format!(
                     "without it the control plane has {left} of {all} members, which is no majority: {remedy}"
                 ),
@@ -344,15 +347,16 @@ impl<'a> Survey<'a> {
         let successors = set.replicas.iter().filter(|replica| self.stands_in(replica));
         Some(match successors.map(missing).min().flatten().filter(|_| target.node() == self.node) {
             Some((host, to)) => Problem::new(
-                "HostLacksPath",
+                ProblemReason::HostLacksPath,
                 format!(
                     "the target of volume {name} stays until host {host} connects to node {to} too: connect it, or run \
                      `kubectl basalt volume move {name}`"
                 ),
             ),
-            None => {
-                Problem::new("MovingTargets", format!("the target of volume {name}{more} is moving: wait"))
-            }
+            None => Problem::new(
+                ProblemReason::MovingTargets,
+                format!("the target of volume {name}{more} is moving: wait"),
+            ),
         })
     }
 

@@ -194,7 +194,7 @@ impl State {
         let mut problems = node.observed.pools.values().filter_map(|seen| seen.problem.as_ref());
         self.level >= FeatureLevel::POOL_OWNERS
             && (node.spec.pools.keys().any(|pool| !node.pool_ids.contains_key(pool))
-                || problems.any(|problem| problem.is_among(&refusals)))
+                || problems.any(|problem| problem.reason.is_among(&refusals)))
     }
 
     /// Returns true if a node's pool may delete its copy of a snapshot. A restore that reads it holds it.

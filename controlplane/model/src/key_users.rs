@@ -3,7 +3,7 @@
 use crate::data::{DatasetRef, Snapshot, VolumeObserved};
 use crate::ids::Incarnation;
 use crate::keys::{KeyRefusal, KeyStage, KeyUser, KeyView};
-use crate::nodes::{Node, Problem};
+use crate::nodes::{Node, ProblemReason};
 use crate::state::State;
 use crate::trash::Trashed;
 use basalt_desired::PoolHealth;
@@ -39,7 +39,8 @@ impl State {
                 return Err(KeyRefusal::Unlisted { key, node: node.name.clone() });
             }
             // Until its recovery, only the refusal of the daemons shows that a state is a copy.
-            let is_refused = node.observed.problems.iter().any(|it| it.reason == Problem::DAEMON_REFUSED);
+            let is_refused =
+                node.observed.problems.iter().any(|it| it.reason == ProblemReason::DaemonRefused);
             if is_refused || (is_restored && !self.has_reported_all(node)) {
                 return Err(KeyRefusal::Unreported(node.name.clone()));
             }

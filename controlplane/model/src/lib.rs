@@ -50,7 +50,7 @@ pub use basalt_desired::{
     Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PolicyPatch,
     PoolHealth, ReplicaRole, Reservation, Transport, VolumePolicy, attached_iqn, is_iscsi_name, target_iqn,
 };
-pub use basalt_desired::{HostSecret, Login, LoginKey, NewerCopy, Proof, SpaceReport};
+pub use basalt_desired::{HostSecret, Login, LoginKey, NewerCopy, Proof, Reason, SpaceReport};
 pub use basalt_desired::{VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use basalt_ids::{DataKey, KeyCheck, KeyId, PoolLayout, ReplicaId, SetVersion, WrappedKey};
 pub use command::{
@@ -77,8 +77,8 @@ pub use nodes::{
     AllocationUnit, CacheObserved, CacheRefusal, CacheSpec, CommittedSpace, Cordon, CordonPhase,
     CordonRequest, CordonReview, Demand, DiskObserved, DiskSign, Drain, DrainPolicy, Evacuation,
     EvacuationStage, Liveness, NoFit, Node, NodeObserved, NodeSpec, OverProvisioning, Placement,
-    PoolObserved, PoolSpec, Presence, Problem, Replacement, ReplacementStage, Room, Selector, SocketObserved,
-    Tombstone, space,
+    PoolObserved, PoolSpec, Presence, Problem, ProblemReason, Replacement, ReplacementStage, Room, Selector,
+    SocketObserved, Tombstone, UnknownReason, space,
 };
 pub use placement::{
     BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, RebalanceView,

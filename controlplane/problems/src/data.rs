@@ -2,14 +2,22 @@
 
 use std::collections::HashSet;
 
-use basalt_model::{Integrity, Placement, Replication, Snapshot, Volume, VolumeHealth, VolumeState};
+use basalt_model::{
+    Integrity, Placement, ProblemReason, Reason, Replication, Snapshot, Volume, VolumeHealth, VolumeState,
+};
 use jiff::Timestamp;
 
 use crate::finding::id;
 use crate::{Finding, Records, Severity, Source, Subject, nodes, phase};
 
 /// Reasons that need a remedy of their own, even if a node or pool of the volume is away too.
-const OWN: [&str; 5] = ["Expended", "InSyncReplicasLost", "Locked", "Purged", "SetUnverified"];
+static OWN: [ProblemReason; 5] = [
+    ProblemReason::Daemon(Reason::Expended),
+    ProblemReason::Daemon(Reason::Locked),
+    ProblemReason::InSyncReplicasLost,
+    ProblemReason::Purged,
+    ProblemReason::SetUnverified,
+];
 
 /// Parts that a volume and a snapshot share.
 struct Data<'a> {
@@ -58,7 +66,7 @@ impl Data<'_> {
             let pools =
                 volume.placements().filter(|at| self.hindrance(at).is_none() || *at == self.placement);
             Finding::reported(&self.subject, problem)
-                .because(pools.filter_map(|at| self.cause(at, &problem.reason)))
+                .because(pools.filter_map(|at| self.cause(at, problem.reason.as_str())))
         });
         match self.state {
             VolumeState::Degraded { .. } => self.of_state().into_iter().chain(unapplied).collect(),
@@ -101,14 +109,14 @@ impl Data<'_> {
             | VolumeState::Unavailable { reason, message }
             | VolumeState::Faulted { reason, message } => {
                 let mut finding =
-                    Finding::worded(&self.subject, reason, &format!("{phase}: {reason}: {message}"));
-                if !self.state.is_served() && reason != "Expended" {
+                    Finding::worded(&self.subject, reason.as_str(), &format!("{phase}: {reason}: {message}"));
+                if !self.state.is_served() && *reason != Reason::Expended {
                     finding.severity = Severity::Critical;
                 }
-                Some(if OWN.contains(&reason.as_str()) {
+                Some(if OWN.contains(reason) {
                     finding
                 } else {
-                    finding.because(self.causes(reason))
+                    finding.because(self.causes(reason.as_str()))
                 })
             }
         }
@@ -120,8 +128,8 @@ impl Data<'_> {
         let socket = volume.sockets.iter().find_map(|(node, socket)| Some((node, socket.problem.as_ref()?)));
         if let Some((node, problem)) = socket {
             let message = format!("socket on node {node}: {}: {}", problem.reason, problem.message);
-            let cause = id(&Subject::new("node", node), &problem.reason);
-            Some(Finding::worded(subject, &problem.reason, &message).because([cause]))
+            let cause = id(&Subject::new("node", node), problem.reason.as_str());
+            Some(Finding::worded(subject, problem.reason.as_str(), &message).because([cause]))
         } else if let Some(attachment) = volume.attachments.detaching.first() {
             Some(Finding::new(subject, "Detaching", &format!("node {} still has access", attachment.node)))
         } else if let Some(attachment) = volume.attachments.attaching.first() {
@@ -139,11 +147,13 @@ impl Data<'_> {
 
     /// Describes replicas that are not where they should be.
     fn misplaced(&self) -> Option<Finding> {
-        let finding = match &self.set?.misplaced {
+        let problem = self.set?.misplaced.as_ref();
+        let finding = match problem {
             Some(problem) => Finding::reported(&self.subject, problem),
             None => Finding::worded(&self.subject, "ReplicaUnavailable", &self.set?.obstacle()?),
         };
-        let drains = if finding.reason == "NoPoolFits" { self.blocked_drains() } else { Vec::new() };
+        let lacks_pool = problem.is_some_and(|problem| problem.reason == ProblemReason::NoPoolFits);
+        let drains = if lacks_pool { self.blocked_drains() } else { Vec::new() };
         Some(finding.because(self.causes("")).because(drains))
     }
 
@@ -160,7 +170,7 @@ impl Data<'_> {
         let Some(set) = self.set else { return Vec::from_iter(self.cause(self.placement, reason)) };
         let causes = set.replicas.iter().filter_map(|replica| match &replica.health {
             VolumeHealth::Unavailable { reason, .. } | VolumeHealth::Faulted { reason, .. } => {
-                self.cause(&replica.placement, reason)
+                self.cause(&replica.placement, reason.as_str())
             }
             VolumeHealth::Creating | VolumeHealth::Online => None,
         });

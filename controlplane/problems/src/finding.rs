@@ -142,7 +142,7 @@ impl Finding {
     }
 
     pub(crate) fn reported(subject: &Subject, problem: &Problem) -> Self {
-        Self::new(subject, &problem.reason, &problem.message)
+        Self::new(subject, problem.reason.as_str(), &problem.message)
     }
 
     pub(crate) fn worded(subject: &Subject, reason: &str, message: &str) -> Self {

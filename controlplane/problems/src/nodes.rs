@@ -2,7 +2,7 @@
 
 use basalt_model::{
     CacheState, DiskHealth, DiskObserved, DiskPath, Liveness, Node, Placement, PoolName, PoolObserved,
-    Problem, space,
+    Problem, Reason, space,
 };
 
 use crate::finding::id;
@@ -57,7 +57,7 @@ pub(crate) fn cause(node: &Node, pool: &PoolName, reason: &str) -> String {
     let reason = match problem {
         _ if node.abandoned_pools.contains(pool) => "PoolAbandoned",
         Some(problem) if node.hindrance(pool).is_some() => problem.reason.as_str(),
-        _ if reason == "OutOfSpace" => "Full",
+        _ if reason == Reason::OutOfSpace.as_str() => "Full",
         _ => reason,
     };
     absence(node).map_or_else(|| id(&Subject::pool(&node.name, pool), reason), |absence| absence.id())
@@ -95,9 +95,11 @@ fn pool_faults(node: &Node, name: &PoolName, pool: &PoolObserved) -> Vec<Finding
         let subject = Subject::disk(&node.name, name, path);
         match &disk.problem {
             // The daemon begins many messages with the path.
-            Some(Problem { reason, message }) => {
-                Finding::new(&subject, reason, message.strip_prefix(&format!("{path}: ")).unwrap_or(message))
-            }
+            Some(Problem { reason, message }) => Finding::new(
+                &subject,
+                reason.as_str(),
+                message.strip_prefix(&format!("{path}: ")).unwrap_or(message),
+            ),
             None => Finding::worded(&subject, "DiskFailed", "not online"),
         }
     };
@@ -113,7 +115,7 @@ fn pool_faults(node: &Node, name: &PoolName, pool: &PoolObserved) -> Vec<Finding
 /// except for a disk that an open pool does not run on (dataplane/node/agent/src/pools/report.rs).
 fn is_passed_on(pool: &PoolObserved, disk: &DiskObserved) -> bool {
     let (Some(of_pool), Some(of_disk)) = (&pool.problem, &disk.problem) else { return false };
-    let is_about_unused_disks = matches!(of_pool.reason.as_str(), "DiskMissing" | "DiskNotAdded");
+    let is_about_unused_disks = of_pool.reason.is_among(&[Reason::DiskMissing, Reason::DiskNotAdded]);
     of_pool.reason == of_disk.reason || (is_about_unused_disks && disk.health != DiskHealth::Suspected)
 }
 

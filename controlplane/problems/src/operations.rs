@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use basalt_client::{Client, ClientError, MemberInfo};
-use basalt_model::{Cordon, KeyStage, KeyUser, KeyView, NodeName, RebalanceView};
+use basalt_model::{Cordon, KeyStage, KeyUser, KeyView, NodeName, ProblemReason, RebalanceView};
 
 use crate::finding::id;
 use crate::{Finding, Subject};
@@ -37,8 +37,9 @@ pub async fn read_operations(
 
 /// Returns the finding of a node that is cordoned, or has not caught up since.
 pub fn of_cordon((node, cordon): (&NodeName, &Cordon)) -> Finding {
-    let finding = Finding::reported(&Subject::Drain(node.to_string()), &cordon.summary());
-    let is_awaited = finding.reason == "NodeReturning";
+    let summary = cordon.summary();
+    let finding = Finding::reported(&Subject::Drain(node.to_string()), &summary);
+    let is_awaited = summary.reason == ProblemReason::NodeReturning;
     finding.because(is_awaited.then(|| id(&Subject::new("node", node), "NodeNotConnected")))
 }
 

@@ -47,7 +47,7 @@ pub(crate) fn encode_report(cache: &CacheReport) -> api::CacheStatus {
         dirty: Bytes(cache.dirty),
         hit_percent: cache.hit_percent,
         cleaned_per_second: Bytes(cache.cleaned_bytes_per_second),
-        problem: problem.map(|it| Problem { reason: it.reason.to_string(), message: it.message }),
+        problem: problem.map(|it| Problem { reason: it.reason.into(), message: it.message }),
     })
 }
 

@@ -164,12 +164,12 @@ pub fn address(field: &'static str, value: &str) -> Result<SocketAddr, WireError
 
 /// Encodes a problem.
 pub fn encode_problem(problem: &Problem) -> api::Problem {
-    api::Problem { reason: problem.reason.clone(), message: problem.message.clone() }
+    api::Problem { reason: problem.reason.to_string(), message: problem.message.clone() }
 }
 
 /// Decodes a problem.
 pub fn decode_problem(problem: api::Problem) -> Problem {
-    Problem { reason: problem.reason, message: problem.message }
+    Problem { reason: problem.reason.into(), message: problem.message }
 }
 
 /// Rewords the error for a TLS peer that has gone, which links to a manual for programmers (rustls 0.23,

@@ -1,9 +1,9 @@
 //! Volumes.
 
 use basalt_model::{
-    AllowedHosts, AnaState, Bytes, Epoch, Lifecycle, PathObserved, Placement, Problem, ReclaimPolicy,
-    Revision, Selector, Timestamp, Tombstone, Volume, VolumeChange, VolumeHealth, VolumeIdentity, VolumeName,
-    VolumeObserved, VolumeSpec, VolumeState,
+    AllowedHosts, AnaState, Bytes, Epoch, Lifecycle, PathObserved, Placement, Problem, ProblemReason,
+    ReclaimPolicy, Revision, Selector, Timestamp, Tombstone, Volume, VolumeChange, VolumeHealth,
+    VolumeIdentity, VolumeName, VolumeObserved, VolumeSpec, VolumeState,
 };
 use basalt_proto::api;
 use uuid::Uuid;
@@ -110,8 +110,7 @@ pub(super) fn encode_state(state: &VolumeState) -> (api::VolumePhase, Option<api
 }
 
 pub(super) fn decode_state(phase: i32, problem: Option<api::Problem>) -> Result<VolumeState, WireError> {
-    let problem = problem.map(decode_problem);
-    let problem = problem.unwrap_or(Problem { reason: String::new(), message: String::new() });
+    let problem = decode_problem(problem.unwrap_or_default());
     Ok(match api::VolumePhase::try_from(phase) {
         Ok(api::VolumePhase::Creating) => VolumeState::Creating,
         Ok(api::VolumePhase::Online) => VolumeState::Online,
@@ -417,8 +416,8 @@ fn decode_path(path: &api::VolumePath) -> Result<PathObserved, WireError> {
     })
 }
 
-fn problem(reason: &str, message: &str) -> api::Problem {
-    api::Problem { reason: reason.to_owned(), message: message.to_owned() }
+fn problem(reason: &ProblemReason, message: &str) -> api::Problem {
+    api::Problem { reason: reason.to_string(), message: message.to_owned() }
 }
 
 #[cfg(test)]
@@ -511,7 +510,7 @@ mod tests {
             node: "n1".parse().unwrap(),
             pool: "p1".parse().unwrap(),
         };
-        let (reason, message) = ("R".to_owned(), "m".to_owned());
+        let (reason, message) = (ProblemReason::from("R"), "m".to_owned());
         for (lifecycle, state) in [
             (Lifecycle::Active, VolumeState::Creating),
             (Lifecycle::Active, VolumeState::Online),

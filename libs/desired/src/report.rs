@@ -258,6 +258,9 @@ macro_rules! reasons {
         }
 
         impl Reason {
+            /// All reasons.
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
+
             /// The word for it.
             #[must_use]
             pub fn as_str(self) -> &'static str {

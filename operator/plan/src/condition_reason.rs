@@ -20,7 +20,7 @@ impl ConditionReason {
 
 /// Problem that a node reports.
 pub(crate) fn of_problem(problem: &Problem) -> ConditionReason {
-    ConditionReason::new(camel_case(&problem.reason).unwrap_or("Problem"), problem.message.clone())
+    ConditionReason::new(camel_case(problem.reason.as_str()).unwrap_or("Problem"), problem.message.clone())
 }
 
 /// Reason for a request that the control plane refused.

@@ -1,6 +1,6 @@
 //! Decisions about one node's guard against `kubectl drain` (docs/internals/drains.md).
 
-use basalt_model::{Cordon, CordonPhase, CordonRequest, DrainPolicy};
+use basalt_model::{Cordon, CordonPhase, CordonRequest, DrainPolicy, ProblemReason};
 
 use crate::{Event, EventKind};
 
@@ -143,7 +143,8 @@ fn event(observed: &Observed<'_>) -> Option<Event> {
                 );
             }
             // The first verdict follows within a second.
-            (summary.reason != "Deciding").then_some(Event { kind, reason: summary.reason, note: summary.message })
+            let has_verdict = summary.reason != ProblemReason::Deciding;
+            has_verdict.then_some(Event { kind, reason: summary.reason.into(), note: summary.message })
         }
     }
 }

@@ -6,7 +6,7 @@ use basalt_crds::backup::READY_WITH_HOLES;
 use crate::ownership_reasons::EARLIER_DATA;
 use crate::replicas::{PLACED, REACHED};
 use crate::storage_node_status::{DISKS_SOUND, DRAINED};
-use crate::volume_status::{OUT_OF_SPACE, REFUSED_HOST};
+use crate::volume_status::REFUSED_HOST;
 use crate::{drivers, iscsi, rdma, sockets};
 
 /// Kubernetes event about an object.
@@ -73,7 +73,8 @@ pub(crate) fn of_transition(old: &[Condition], new: &[Condition]) -> Vec<Event> 
         if told || !needs_event(before, condition) {
             continue;
         }
-        let is_impaired = [OUT_OF_SPACE, READY_WITH_HOLES].contains(&condition.reason.as_str());
+        let is_impaired = [basalt_model::Reason::OutOfSpace.as_str(), READY_WITH_HOLES]
+            .contains(&condition.reason.as_str());
         let expected = holds(condition) && !is_notice(condition) && !is_impaired;
         let fine = expected || is_transient(condition);
         events.push(Event {

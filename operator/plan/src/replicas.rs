@@ -3,7 +3,8 @@
 use basalt_crds::volume::{ReplicaState, ReplicaStatus};
 use basalt_crds::{Conditions, Status, VolumeStatus};
 use basalt_model::{
-    self as model, Node, PoolHealth, Problem, ReplicaView, Volume, VolumeHealth, VolumeState,
+    self as model, Node, PoolHealth, Problem, ProblemReason, Reason, ReplicaView, Volume, VolumeHealth,
+    VolumeState,
 };
 
 use crate::condition_reason::camel_case;
@@ -27,7 +28,8 @@ pub(crate) fn observe(present: &Volume, status: &mut VolumeStatus, conditions: &
     let count = format!("{in_sync} of {wanted} replicas are in sync and in service");
     match &present.state {
         VolumeState::Degraded { reason, message } => {
-            conditions.set(REDUNDANT, Status::False, camel_case(reason).unwrap_or("ReplicaMissing"), message);
+            let reason = camel_case(reason.as_str()).unwrap_or("ReplicaMissing");
+            conditions.set(REDUNDANT, Status::False, reason, message);
         }
         _ if wanted == 1 => (),
         _ if in_sync < wanted.into() => conditions.set(REDUNDANT, Status::False, "ReplicaMissing", count),
@@ -40,7 +42,8 @@ pub(crate) fn observe(present: &Volume, status: &mut VolumeStatus, conditions: &
     ] {
         match problem {
             Some(Problem { reason, message }) => {
-                conditions.set(type_, Status::False, camel_case(reason).unwrap_or("Problem"), message)
+                let reason = camel_case(reason.as_str()).unwrap_or("Problem");
+                conditions.set(type_, Status::False, reason, message);
             }
             None => conditions.set(type_, Status::True, type_, fine),
         }
@@ -51,12 +54,12 @@ pub(crate) fn observe(present: &Volume, status: &mut VolumeStatus, conditions: &
 /// decides.
 pub fn may_be_getting_mirror(volume: &Volume) -> bool {
     let is_closed = |replica: &model::Replica| match &replica.health {
-        VolumeHealth::Unavailable { reason, .. } => reason == "PoolNotReady",
+        VolumeHealth::Unavailable { reason, .. } => *reason == Reason::PoolNotReady,
         _ => false,
     };
-    matches!(&volume.state, VolumeState::Unavailable { reason, .. } if reason == "NoInSyncReplica")
+    matches!(&volume.state, VolumeState::Unavailable { reason: ProblemReason::NoInSyncReplica, .. })
         && volume.replication.as_ref().is_some_and(|set| {
-            set.last_move.as_ref().is_some_and(|cause| cause.reason == "Replicated")
+            set.last_move.as_ref().is_some_and(|cause| cause.reason == ProblemReason::Replicated)
                 && set.members().all(is_closed)
         })
 }
@@ -148,8 +151,8 @@ fn entry(view: ReplicaView<'_>) -> ReplicaStatus {
 /// replica that leaves is unclear, and stored records keep it.
 #[must_use]
 pub fn target_change(cause: &basalt_model::Problem) -> &str {
-    match cause.reason.as_str() {
-        "ReplicaLeaving" => "the replica of the former target was being removed",
+    match cause.reason {
+        ProblemReason::ReplicaLeaving => "the replica of the former target was being removed",
         _ => cause.message.as_str(),
     }
 }

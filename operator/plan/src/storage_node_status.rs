@@ -7,7 +7,7 @@ use basalt_crds::storage_node::{BlankDisk, DiskState, DiskStatus, NodePhase, Poo
 use basalt_crds::{Condition, Status, StorageNodeStatus, format_bytes};
 use basalt_model::{
     CommittedSpace, DiskHealth, Lifecycle, Liveness, Node, PoolHealth, PoolName, PoolObserved, PoolSpec,
-    TrashItem, space,
+    ProblemReason, TrashItem, space,
 };
 use k8s_openapi::jiff::Timestamp;
 
@@ -178,7 +178,7 @@ impl Draft<'_, StorageNodeStatus> {
         let notices = node.disk_notices(&state.volumes, &state.snapshots);
         if let Some(first) = notices.first() {
             let messages = listed(notices.iter().map(|notice| notice.message.clone()).collect());
-            self.conditions.set(DISKS_SOUND, Status::False, &first.reason, messages);
+            self.conditions.set(DISKS_SOUND, Status::False, first.reason.as_str(), messages);
         } else if self.status.conditions.iter().any(|old| old.type_ == DISKS_SOUND) {
             self.conditions.set(DISKS_SOUND, Status::True, "Sound", "no disk is evacuated or being replaced");
         }
@@ -231,10 +231,8 @@ impl Draft<'_, StorageNodeStatus> {
         let fault = observed.fault().map(of_problem).or(trouble);
         match (node.liveness, fault) {
             (Liveness::Never | Liveness::Lost { .. }, _) => {
-                let refused = observed
-                    .problems
-                    .iter()
-                    .find(|problem| problem.reason == basalt_model::Problem::DAEMON_REFUSED);
+                let refused =
+                    observed.problems.iter().find(|problem| problem.reason == ProblemReason::DaemonRefused);
                 let phase =
                     if node.liveness == Liveness::Never { NodePhase::Pending } else { NodePhase::Offline };
                 self.not_ready(phase, &refused.map_or(connection, of_problem));

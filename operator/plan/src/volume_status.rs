@@ -4,7 +4,7 @@ use basalt_crds as crds;
 use basalt_crds::volume::{AnaState, PathStatus, Transport, VolumePhase};
 use basalt_crds::{Condition, Status, VolumeStatus, format_bytes};
 use basalt_model as model;
-use basalt_model::{Problem, Volume, VolumeState};
+use basalt_model::{Problem, Reason, Volume, VolumeState};
 
 use crate::attachments::AttachmentPlan;
 use crate::backup::missed_restore;
@@ -16,14 +16,8 @@ use crate::ownership_reasons::note_earlier_data;
 use crate::volume::Situation;
 use crate::{Event, integrity, integrity_status, iscsi, proofs, rdma, replicas, revert, sockets, space};
 
-/// Reason that a node reports for a volume whose pool is read-only.
-const POOL_READ_ONLY: &str = "PoolReadOnly";
-/// Reason that a node reports for a volume whose hosts share a host identifier. A matter of access: the
-/// specification is in effect.
-const SHARED_IDENTIFIER: &str = "HostsShareIdentifier";
-
-/// Reason that a node reports for a volume whose pool is full. The specification is in effect.
-pub(crate) const OUT_OF_SPACE: &str = "OutOfSpace";
+/// Problems of a volume whose specification is in effect all the same. Other conditions show them.
+const IN_EFFECT: [Reason; 2] = [Reason::HostsShareIdentifier, Reason::OutOfSpace];
 
 /// The condition that is present, and `False`, while a full pool refuses writes.
 const ROOM: &str = "PoolsHaveRoom";
@@ -172,12 +166,12 @@ impl Draft<'_, VolumeStatus> {
         let in_effect = present.observed.as_ref().map_or(0, |observed| observed.generation);
         if present.state == VolumeState::Creating {
             self.conditions.set(SYNCED, Status::False, "Creating", "its node is creating it");
-        } else if let Some(Problem { reason, message }) = present
-            .shortfall()
-            .filter(|problem| ![SHARED_IDENTIFIER, OUT_OF_SPACE].contains(&problem.reason.as_str()))
+        } else if let Some(Problem { reason, message }) =
+            present.shortfall().filter(|problem| !problem.reason.is_among(&IN_EFFECT))
         {
             let message = format!("node {}: {message}; it is served as it was", present.placement.node);
-            self.conditions.set(SYNCED, Status::False, camel_case(reason).unwrap_or("NotInEffect"), message);
+            let reason = camel_case(reason.as_str()).unwrap_or("NotInEffect");
+            self.conditions.set(SYNCED, Status::False, reason, message);
         } else if in_effect < present.generation {
             let message = format!(
                 "the control plane has accepted the specification; node {} has not put it into effect yet",
@@ -215,7 +209,7 @@ impl Draft<'_, VolumeStatus> {
         let allocated = present.observed.as_ref().and_then(|observed| observed.allocated);
         self.status.used = allocated.map(|allocated| format_bytes(allocated.0));
         self.status.epoch = Some(present.epoch.to_string());
-        let read_only = present.shortfall().filter(|problem| problem.reason == POOL_READ_ONLY);
+        let read_only = present.shortfall().filter(|problem| problem.reason == Reason::PoolReadOnly);
         self.state(present, read_only, pass.seen.found().and_then(|found| found.node.as_ref()));
         if let Some(reason) = missed_restore(object, present) {
             // No node may format it, which would make it look like a restore of no files.
@@ -223,7 +217,7 @@ impl Draft<'_, VolumeStatus> {
             self.not_ready(VolumePhase::Faulted, &reason);
         }
         if let Some(Problem { message, .. }) = present.out_of_space() {
-            self.conditions.set(ROOM, Status::False, OUT_OF_SPACE, message.clone());
+            self.conditions.set(ROOM, Status::False, Reason::OutOfSpace.as_str(), message.clone());
         }
         let reachable =
             !matches!(present.state, VolumeState::Unavailable { .. } | VolumeState::Faulted { .. });
@@ -264,7 +258,7 @@ impl Draft<'_, VolumeStatus> {
         let (phase, ready, reason, message) = match &present.state {
             // It stays ready: pods must be able to start, and delete files.
             VolumeState::Online if let Some(full) = present.out_of_space() => {
-                (VolumePhase::Online, true, OUT_OF_SPACE, full.message.clone())
+                (VolumePhase::Online, true, Reason::OutOfSpace.as_str(), full.message.clone())
             }
             VolumeState::Creating if present.spec.encrypted && present.observed.is_none() => {
                 let message = "its key and its data are being created; if this lasts, `kubectl basalt keys list` says why";
@@ -280,7 +274,7 @@ impl Draft<'_, VolumeStatus> {
             }
             VolumeState::Online => {
                 let (reason, message) = match read_only {
-                    Some(problem) => (POOL_READ_ONLY, problem.message.clone()),
+                    Some(problem) => (Reason::PoolReadOnly.as_str(), problem.message.clone()),
                     None if protected => {
                         ("Online", "hosts can read, and not write: spec.readOnly is true".to_owned())
                     }
@@ -331,9 +325,9 @@ impl Draft<'_, VolumeStatus> {
             };
             self.conditions.set(REFUSED_HOST, Status::True, "HostNotAllowed", message);
         }
-        let clones = present.shortfall().filter(|problem| problem.reason == SHARED_IDENTIFIER);
-        if let Some(Problem { message, .. }) = clones {
-            self.conditions.set(ACCESS, Status::False, SHARED_IDENTIFIER, message.clone());
+        let clones = present.shortfall().filter(|problem| problem.reason == Reason::HostsShareIdentifier);
+        if let Some(Problem { reason, message }) = clones {
+            self.conditions.set(ACCESS, Status::False, reason.as_str(), message.clone());
         } else if hosts.any() {
             let message = "any host may connect, because spec.allowedHosts is [\"*\"]: remove that, and \
                  give each host a key with `kubectl basalt volume hosts`";

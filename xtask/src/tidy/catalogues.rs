@@ -84,7 +84,7 @@ fn metrics(code: &str) -> Vec<&str> {
     quoted_words(code).filter(|word| word.starts_with("basalt_")).collect()
 }
 
-/// Returns the strings in CamelCase, and the variants in the daemon's macro `reasons!`.
+/// Returns the strings in CamelCase, and the variants in each macro `reasons!`.
 fn reasons(code: &str) -> Vec<&str> {
     let variants = code.split("\nreasons! {").skip(1).flat_map(|rest| rest.split('}').take(1));
     let variants = variants.flat_map(|list| list.split(',')).map(str::trim);

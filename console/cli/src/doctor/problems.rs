@@ -65,7 +65,7 @@ fn check(entry: &Finding) -> &'static str {
 }
 
 fn is_about_rdma(entry: &Finding) -> bool {
-    Problem { reason: entry.reason.clone(), message: String::new() }.is_about_rdma()
+    Problem { reason: entry.reason.as_str().into(), message: String::new() }.is_about_rdma()
 }
 
 /// A part of the cluster that is out of service is an error, even while all volumes are served.

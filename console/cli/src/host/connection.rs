@@ -160,7 +160,7 @@ pub(super) fn run(
 
 /// Refuses a locked volume, whose target could only say that it is not there.
 fn check_unlocked(name: &str, state: &VolumeState) -> anyhow::Result<()> {
-    if matches!(state, VolumeState::Unavailable { reason, .. } if reason == "Locked") {
+    if matches!(state, VolumeState::Unavailable { reason, .. } if *reason == basalt_model::Reason::Locked) {
         bail!(
             "volume {name} is Locked, and cannot be read until its key is back: `kubectl basalt keys list` says why"
         );

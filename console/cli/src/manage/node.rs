@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use basalt_client::{Client, Reason};
+use basalt_client::Client;
 use basalt_crds::{StorageNode, format_bytes};
 use basalt_model::{
     Cores, DiskDriver, DiskHealth, DiskPath, Mutation, Node, NodeName, NodeSpec, Placement, PoolHealth,
-    PoolLayout, PoolName, Problem, RunningTime, Transport,
+    PoolLayout, PoolName, Problem, Reason, RunningTime, Transport,
 };
 use serde_json::{Value, json};
 
@@ -17,8 +17,12 @@ use super::{Request, Step, check_unowned};
 use crate::wait::{self, Poll, WaitArguments};
 
 /// Reasons of a disk that only a person can clear.
-const REFUSED: [&str; 4] =
-    ["DiskHoldsForeignData", "DiskOfAnotherPool", "DiskOfAnotherNode", "DiskOfAnotherCluster"];
+const REFUSED: [Reason; 4] = [
+    Reason::DiskHoldsForeignData,
+    Reason::DiskOfAnotherPool,
+    Reason::DiskOfAnotherNode,
+    Reason::DiskOfAnotherCluster,
+];
 /// Time after which such a reason ends a wait. The daemon needs a few seconds to notice a disk that was
 /// wiped.
 const REFUSED_FOR: Duration = Duration::from_secs(10);
@@ -192,7 +196,7 @@ impl Work {
                     }
                     match client.change_once(mutation).await {
                         Ok(_) => Ok(Poll::Done(())),
-                        Err(error) if error.reason() == Some(Reason::Precondition) => {
+                        Err(error) if error.reason() == Some(basalt_client::Reason::Precondition) => {
                             Ok(Poll::Left(error.to_string()))
                         }
                         Err(error) => Err(error.into()),
@@ -232,7 +236,7 @@ pub(super) fn unready(node: &Node) -> Option<(String, bool)> {
         for path in &pool.disks {
             let disk = seen.and_then(|seen| seen.disks.get(path));
             let problem = disk.and_then(|disk| disk.problem.as_ref());
-            if let Some(problem) = problem.filter(|problem| REFUSED.contains(&problem.reason.as_str())) {
+            if let Some(problem) = problem.filter(|problem| problem.reason.is_among(&REFUSED)) {
                 return Some((of_disk(path, Some(problem)), true));
             }
             if !disk.is_some_and(|disk| matches!(disk.health, DiskHealth::Online | DiskHealth::Suspected)) {

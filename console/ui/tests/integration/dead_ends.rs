@@ -288,6 +288,6 @@ fn mistyped() -> Node {
 }
 
 fn refused(reason: &str) -> DiskObserved {
-    let problem = Some(Problem { reason: reason.to_owned(), message: "there is no such file".to_owned() });
+    let problem = Some(Problem { reason: reason.into(), message: "there is no such file".to_owned() });
     DiskObserved { health: DiskHealth::Offline, capacity: Bytes(0), problem, nvme: None }
 }

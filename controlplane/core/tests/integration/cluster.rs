@@ -524,7 +524,11 @@ fn with_reporting_node(seed: u64) -> (World, u64) {
 fn told(world: &mut World) -> Vec<(String, String)> {
     let leader = world.wait_leader();
     let node = world.members[&leader].state().nodes().values().next().unwrap();
-    node.observed.problems.iter().map(|problem| (problem.reason.clone(), problem.message.clone())).collect()
+    node.observed
+        .problems
+        .iter()
+        .map(|problem| (problem.reason.to_string(), problem.message.clone()))
+        .collect()
 }
 
 #[test]
@@ -580,7 +584,7 @@ fn a_volume_is_unavailable_while_its_daemon_does_not_report_it() {
     assert_eq!(state_after(volumes.clone()), VolumeState::Online);
     let state = state_after(BTreeMap::new());
     assert!(
-        matches!(&state, VolumeState::Unavailable { reason, .. } if reason == "NotReported"),
+        matches!(&state, VolumeState::Unavailable { reason, .. } if reason.as_str() == "NotReported"),
         "{state:?}"
     );
     assert_eq!(state_after(volumes), VolumeState::Online);

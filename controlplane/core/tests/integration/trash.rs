@@ -105,8 +105,7 @@ fn a_report_with_an_unapplied_change_ends_a_return_only_if_it_is_current() {
     let mut volumes = online(&returned);
     let seen = volumes.get_mut(&id).unwrap();
     seen.generation = 1;
-    seen.shortfall =
-        Some(Problem { reason: "OutOfSpace".to_owned(), message: "the pool is full".to_owned() });
+    seen.shortfall = Some(Problem { reason: "OutOfSpace".into(), message: "the pool is full".to_owned() });
     for (revision, is_returning) in [(deleted_at, true), (Revision(returned.revision.index), false)] {
         let report = Report { revision, volumes: volumes.clone(), ..full_report(100) };
         world.say(leader, 1, NodeMessage::Report(report));

@@ -5,7 +5,7 @@ use super::Applier;
 use crate::balance::{Arriving, MoveReadiness};
 use crate::command::Receipt;
 use crate::ids::{NodeName, PoolName, Revision};
-use crate::nodes::{Drain, EvacuationStage, Node, Placement, Problem, ReplacementStage};
+use crate::nodes::{Drain, EvacuationStage, Node, Placement, Problem, ProblemReason, ReplacementStage};
 use crate::placement::{BalanceRefusal, BalanceRequest, Move, MoveKind, MoveStage, Rebalance};
 use crate::refusal::Refusal;
 use crate::scheduler::{Action, Actions};
@@ -134,7 +134,8 @@ impl Applier<'_> {
                     all.on(to).map(|replica| replica.id).filter(|successor| all.target != Some(*successor))
                 });
                 if let Some(successor) = successor {
-                    let cause = Problem::new("Rebalanced", format!("a rebalance moved it to node {to}"));
+                    let cause =
+                        Problem::new(ProblemReason::Rebalanced, format!("a rebalance moved it to node {to}"));
                     self.name_target(id, successor, Some(cause));
                 }
             }

@@ -3,7 +3,9 @@
 use super::Applier;
 use crate::command::Receipt;
 use crate::ids::NodeName;
-use crate::nodes::{Cordon, CordonPhase, CordonRequest, CordonReview, CordonTransition, Problem};
+use crate::nodes::{
+    Cordon, CordonPhase, CordonRequest, CordonReview, CordonTransition, Problem, ProblemReason,
+};
 use crate::refusal::{Limited, Refusal};
 use crate::state::{Change, State};
 
@@ -40,7 +42,8 @@ impl Applier<'_> {
         });
         if !is_known || (*unguarded && !is_released) {
             let phase = if is_released || *unguarded { CordonPhase::Released } else { CordonPhase::Waiting };
-            let obstacle = Some(Problem::new("Deciding", "the control plane is checking the node: wait"));
+            let obstacle =
+                Some(Problem::new(ProblemReason::Deciding, "the control plane is checking the node: wait"));
             let cordon = Cordon { policy: *policy, members: members.clone(), phase, obstacle, warning: None };
             self.store_cordon(node, Some(cordon));
         }

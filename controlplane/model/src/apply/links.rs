@@ -4,7 +4,7 @@ use super::Applier;
 use crate::command::Receipt;
 use crate::data::{LinkKey, Links};
 use crate::ids::{VolumeId, VolumeName};
-use crate::nodes::Problem;
+use crate::nodes::{Problem, ProblemReason};
 use crate::refusal::Refusal;
 use crate::state::Change;
 use basalt_clock::{mark, planted};
@@ -49,7 +49,7 @@ impl Applier<'_> {
             (known.internal.links, known.link_key_expired) = (Links::fresh(key), false);
         });
         if let Some(target) = target {
-            let cause = Problem::new("Rekeyed", "the links between the replicas got a new key");
+            let cause = Problem::new(ProblemReason::Rekeyed, "the links between the replicas got a new key");
             self.name_target(id, target, Some(cause));
         }
     }

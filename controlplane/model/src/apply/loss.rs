@@ -6,7 +6,7 @@ use crate::command::Receipt;
 use crate::data::merge::{check_choice, check_newest};
 use crate::data::{ReplicaRefusal, Snapshot};
 use crate::ids::{Bytes, NodeName, SnapshotName, VolumeId, VolumeName};
-use crate::nodes::{Placement, Problem};
+use crate::nodes::{Placement, Problem, ProblemReason};
 use crate::old_levels::OldRule;
 use crate::refusal::Refusal;
 use basalt_clock::{mark, planted};
@@ -25,7 +25,8 @@ impl Applier<'_> {
         let (volume, replication, chosen) = self.replica_named(name, node)?;
         let (id, epoch) = (volume.id, volume.epoch);
         let refusal = |why| Refusal::from(ReplicaRefusal::CannotAccept { volume: name.clone(), why });
-        let cause = Problem::new("LossAccepted", format!("a person chose the copy on node {node}"));
+        let cause =
+            Problem::new(ProblemReason::LossAccepted, format!("a person chose the copy on node {node}"));
         if let Some(target) =
             replication.target_replica().filter(|_| replication.awaited(epoch).next().is_some())
         {

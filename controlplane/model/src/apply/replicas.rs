@@ -8,7 +8,7 @@ use crate::data::{
     VolumeObserved,
 };
 use crate::ids::{NodeName, VolumeId, VolumeName};
-use crate::nodes::{CommittedSpace, Demand, Drain, Placement, Problem, Tombstone};
+use crate::nodes::{CommittedSpace, Demand, Drain, Placement, Problem, ProblemReason, Tombstone};
 use crate::old_levels;
 use crate::refusal::{Field, Refusal, Rule};
 use crate::state::Change;
@@ -144,7 +144,8 @@ impl Applier<'_> {
                 format!("node {to} is drained; end the drain first")
             }
             () => {
-                let cause = Problem::new("Requested", format!("a move to node {to} was asked for"));
+                let cause =
+                    Problem::new(ProblemReason::Requested, format!("a move to node {to} was asked for"));
                 self.name_target(id, successor, Some(cause));
                 return Ok(Receipt::Volume { id });
             }

@@ -5,7 +5,7 @@ use super::Applier;
 use crate::command::Receipt;
 use crate::data::{Links, Replication, Stage, VolumeObserved};
 use crate::ids::VolumeId;
-use crate::nodes::{Placement, Problem};
+use crate::nodes::{Placement, Problem, ProblemReason};
 use crate::old_levels;
 use crate::scheduler::{Basis, Decision, Step};
 use basalt_desired::ReplicaRole;
@@ -45,8 +45,10 @@ impl Applier<'_> {
                     .get(&id)
                     .and_then(|volume| volume.replication.as_ref()?.awaits_only_lost(volume.epoch))
                 {
-                    let cause =
-                        Problem::new("ReplicaLost", "the replicas that the takeover waited for were lost");
+                    let cause = Problem::new(
+                        ProblemReason::ReplicaLost,
+                        "the replicas that the takeover waited for were lost",
+                    );
                     self.give_up_awaited(id, target, cause);
                 }
             }
@@ -139,7 +141,7 @@ impl Applier<'_> {
             // node refuses the older generation, and any desired state without the replica's id.
             volume.generation += 1;
         });
-        self.name_target(id, first, Some(Problem::new("Replicated", "the volume got a mirror")));
+        self.name_target(id, first, Some(Problem::new(ProblemReason::Replicated, "the volume got a mirror")));
         if recovered {
             self.mark_unverified(id);
         }

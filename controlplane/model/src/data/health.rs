@@ -5,7 +5,7 @@ use super::{
     VolumeHealth, VolumeObserved, VolumeState, socket,
 };
 use crate::ids::{Epoch, NodeName, VolumeId};
-use crate::nodes::{Node, Nodes, Placement, Problem};
+use crate::nodes::{Node, Nodes, Placement, Problem, ProblemReason};
 use basalt_desired::{Reason, ReplicaRole};
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ fn refresh_volume(volume: &mut Volume, nodes: &Nodes) -> bool {
             let message =
                 "it gets its mirror once its pool takes writes, and no growth or snapshot is under way"
                     .to_owned();
-            state = VolumeState::Degraded { reason: "ReplicaMissing".to_owned(), message };
+            state = VolumeState::Degraded { reason: ProblemReason::ReplicaMissing, message };
         }
         return changed | update(&mut volume.state, state);
     };
@@ -85,13 +85,13 @@ fn refresh_snapshot(snapshot: &mut Snapshot, nodes: &Nodes) -> bool {
 
 /// Returns true if a pool reports that it has deleted a snapshot for its space.
 pub(crate) fn says_expended(seen: &VolumeObserved) -> bool {
-    matches!(&seen.health, VolumeHealth::Unavailable { reason, .. } if reason == Reason::Expended.as_str())
+    matches!(&seen.health, VolumeHealth::Unavailable { reason, .. } if *reason == Reason::Expended)
 }
 
 /// Health of a snapshot whose copy in this pool has given way.
 fn expended(Placement { node, pool }: &Placement, seen: Option<&VolumeObserved>) -> Option<VolumeHealth> {
     seen.is_some_and(says_expended).then(|| VolumeHealth::Unavailable {
-        reason: Reason::Expended.as_str().to_owned(),
+        reason: Reason::Expended.into(),
         message: format!(
             "pool {pool} of node {node} was full, and deleted the snapshot so that hosts can write"
         ),
@@ -124,7 +124,7 @@ fn single_state(dataset: DatasetRef<'_>, nodes: &Nodes) -> VolumeState {
 
 fn abandoned(Placement { node, pool }: &Placement) -> VolumeHealth {
     let message = format!("the disks of pool {pool} of node {node} were declared lost");
-    VolumeHealth::Faulted { reason: "Abandoned".to_owned(), message }
+    VolumeHealth::Faulted { reason: ProblemReason::Abandoned, message }
 }
 
 pub(super) fn update<T: PartialEq>(field: &mut T, value: T) -> bool {
@@ -187,7 +187,7 @@ fn paths(
 }
 
 fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
-    let unavailable = |reason: &str, message| VolumeState::Unavailable { reason: reason.to_owned(), message };
+    let unavailable = |reason, message| VolumeState::Unavailable { reason, message };
     let remedy =
         || format!("`kubectl basalt volume recover {}` lists the copies to choose from", volume.name);
     if volume.lifecycle == Lifecycle::Released {
@@ -201,7 +201,7 @@ fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
         let remedy = refusing.map_or_else(remedy, |replica| describe([replica]));
         let message =
             format!("the control plane was recovered and may not know the in-sync set: {why}; {remedy}");
-        return unavailable("SetUnverified", message);
+        return unavailable(ProblemReason::SetUnverified, message);
     }
     if !volume.provisioned && replication.members().any(|member| member.trouble().is_none()) {
         return VolumeState::Creating;
@@ -212,7 +212,7 @@ fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
     if replication.is_lost() {
         let message =
             format!("all in-sync replicas are lost ({}); {}", describe(replication.members()), remedy());
-        return VolumeState::Faulted { reason: "InSyncReplicasLost".to_owned(), message };
+        return VolumeState::Faulted { reason: ProblemReason::InSyncReplicasLost, message };
     }
     let locked = replication.members().find(|member| member.health.is_locked());
     if let Some(locked) = locked.filter(|_| !replication.can_serve()) {
@@ -220,13 +220,16 @@ fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
     }
     if !replication.can_serve() {
         let message = format!("no in-sync replica is in service ({})", describe(replication.members()));
-        return unavailable("NoInSyncReplica", message);
+        return unavailable(ProblemReason::NoInSyncReplica, message);
     }
     let Some(target) = replication.target_replica() else {
-        return unavailable("FailingOver", "a target is being chosen".to_owned());
+        return unavailable(ProblemReason::FailingOver, "a target is being chosen".to_owned());
     };
     if !target.is_online() {
-        return unavailable("FailingOver", format!("the target is out of service ({})", describe([target])));
+        return unavailable(
+            ProblemReason::FailingOver,
+            format!("the target is out of service ({})", describe([target])),
+        );
     }
     let awaited: Vec<_> = replication.awaited(volume.epoch).map(|member| member.node().as_str()).collect();
     if !awaited.is_empty() {
@@ -239,10 +242,13 @@ fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
              Bring that node or its disk back, or give those writes up: kubectl basalt volume recover {} --from {node} --accept-loss",
             volume.name
         );
-        return unavailable("AwaitingReplica", message);
+        return unavailable(ProblemReason::AwaitingReplica, message);
     }
     if !replication.serves(volume.epoch) {
-        return unavailable("FailingOver", format!("node {} is taking over as the target", target.node()));
+        return unavailable(
+            ProblemReason::FailingOver,
+            format!("node {} is taking over as the target", target.node()),
+        );
     }
     match shortage(replication, volume.spec.replicas) {
         Some(Problem { reason, message }) => VolumeState::Degraded { reason, message },
@@ -260,13 +266,13 @@ fn shortage(replication: &Replication, wanted: u8) -> Option<Problem> {
         || replication.replicas.iter().filter(|replica| !(replica.role.is_member() && replica.is_online()));
     let rebuilds = |replica: &Replica| replica.role == ReplicaRole::Rebuilding && replica.trouble().is_none();
     let (reason, detail) = match &replication.misplaced {
-        _ if others().any(rebuilds) => ("Rebuilding", describe(others())),
+        _ if others().any(rebuilds) => (ProblemReason::Rebuilding, describe(others())),
         _ if others().any(|replica| replica.trouble().is_some()) => {
-            ("ReplicaUnavailable", describe(others()))
+            (ProblemReason::ReplicaUnavailable, describe(others()))
         }
-        _ if others().next().is_some() => ("RebuildQueued", describe(others())),
-        Some(problem) => ("ReplicaMissing", problem.message.clone()),
-        None => ("ReplicaMissing", "a replica is being placed".to_owned()),
+        _ if others().next().is_some() => (ProblemReason::RebuildQueued, describe(others())),
+        Some(problem) => (ProblemReason::ReplicaMissing, problem.message.clone()),
+        None => (ProblemReason::ReplicaMissing, "a replica is being placed".to_owned()),
     };
     Some(Problem::new(reason, format!("{in_sync} of {wanted} replicas are in sync ({detail})")))
 }

@@ -6,7 +6,7 @@
 use super::health::update;
 use super::{Data, Lifecycle, ReplicaSet, ReplicaView, Snapshot, Volume};
 use crate::ids::{NodeName, SnapshotName, Timestamp, VolumeId};
-use crate::nodes::Problem;
+use crate::nodes::{Problem, ProblemReason};
 use basalt_desired::{IntegrityReport, VolumePolicy};
 use serde::{Deserialize, Serialize};
 
@@ -124,18 +124,19 @@ impl Integrity {
         };
         let (reason, message) = match self.state {
             IntegrityState::Verified | IntegrityState::Verifying => return None,
-            IntegrityState::Repairing => {
-                ("BadBlocks", format!("bad blocks that wait for repair from another replica: {bad}{place}"))
-            }
+            IntegrityState::Repairing => (
+                ProblemReason::BadBlocks,
+                format!("bad blocks that wait for repair from another replica: {bad}{place}"),
+            ),
             IntegrityState::Conflicting => (
-                "ReplicasDiffer",
+                ProblemReason::ReplicasDiffer,
                 format!(
                     "blocks whose replicas differ without a majority: {conflicts}; check the data, rewrite it \
                      in a volume or delete the snapshot that has it, then scrub"
                 ),
             ),
             IntegrityState::Damaged => (
-                "BlocksLost",
+                ProblemReason::BlocksLost,
                 format!(
                     "blocks without a good copy: {lost}{place}; unless a replica that is away can return, \
                      {remedy}"

@@ -5,7 +5,7 @@ use super::{
     Lifecycle, Need, Replica, Replication, Snapshot, Volume, VolumeHealth, VolumeObserved, VolumeState,
 };
 use crate::ids::{Bytes, PoolName};
-use crate::nodes::{Drain, Node, Placement, Problem};
+use crate::nodes::{Drain, Node, Placement, Problem, ProblemReason};
 use basalt_desired::{IntegrityReport, ReplicaRole};
 use basalt_ids::{ReplicaId, SetVersion};
 
@@ -231,7 +231,8 @@ impl Replication {
     pub fn obstacle(&self) -> Option<String> {
         // A shared zone or a pool that is filling up does not block a replica.
         let blocks = |problem: &&Problem| {
-            ["NoPoolFits", "HostLacksPath", "AwaitingRepair"].contains(&problem.reason.as_str())
+            [ProblemReason::NoPoolFits, ProblemReason::HostLacksPath, ProblemReason::AwaitingRepair]
+                .contains(&problem.reason)
         };
         let misplaced = self.misplaced.as_ref().filter(blocks).map(|problem| problem.message.clone());
         let mut others = self.replicas.iter().filter(|replica| !replica.role.is_member());
@@ -244,7 +245,9 @@ impl Replication {
 /// Reason why no replica can be read. A failover is transient, and does not count.
 fn outage(state: &VolumeState) -> Option<String> {
     match state {
-        VolumeState::Unavailable { reason, message } if reason != "FailingOver" => Some(message.clone()),
+        VolumeState::Unavailable { reason, message } if *reason != ProblemReason::FailingOver => {
+            Some(message.clone())
+        }
         VolumeState::Faulted { message, .. } => Some(message.clone()),
         _ => None,
     }

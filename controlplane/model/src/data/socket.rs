@@ -2,7 +2,7 @@
 
 use super::Volume;
 use crate::ids::{NodeName, VolumeId};
-use crate::nodes::{Node, Nodes, Problem, SocketObserved};
+use crate::nodes::{Node, Nodes, Problem, ProblemReason, SocketObserved};
 use basalt_desired::SocketProtocol;
 use std::collections::BTreeMap;
 
@@ -33,11 +33,13 @@ fn observed(volume: VolumeId, name: &NodeName, node: Option<&Node>) -> SocketObs
             let message = format!(
                 "there is no StorageNode {name}: create one, which needs no pool, or correct spec.vhost.nodes"
             );
-            seen.problem = Some(Problem::new("NoSuchNode", message));
+            seen.problem = Some(Problem::new(ProblemReason::NoSuchNode, message));
         }
         Some(node) if !node.liveness.is_live() => {
-            seen.problem =
-                Some(Problem::new("NodeNotConnected", "its daemon is not connected to the control plane"));
+            seen.problem = Some(Problem::new(
+                ProblemReason::NodeNotConnected,
+                "its daemon is not connected to the control plane",
+            ));
         }
         Some(_) => {}
     }

@@ -2,8 +2,8 @@
 
 use super::{Attachments, Integrity, RecordedClaim, Replication, Reverts, VolumeSpec};
 use crate::ids::{Bytes, Epoch, HostNqn, NodeName, ObjectUid, Revision, Timestamp, VolumeId, VolumeName};
-use crate::nodes::{CommittedSpace, Demand, Placement, Problem, SocketObserved, Tombstone};
-use basalt_desired::{IntegrityReport, ReplicaReport};
+use crate::nodes::{CommittedSpace, Demand, Placement, Problem, ProblemReason, SocketObserved, Tombstone};
+use basalt_desired::{IntegrityReport, Reason, ReplicaReport};
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,7 +104,7 @@ impl Volume {
     /// Returns the problem of a served volume whose first writes are refused, as the pool of a member is
     /// full.
     pub fn out_of_space(&self) -> Option<&Problem> {
-        let is_full = |problem: &&Problem| problem.reason == basalt_desired::Reason::OutOfSpace.as_str();
+        let is_full = |problem: &&Problem| problem.reason == Reason::OutOfSpace;
         self.shortfall().filter(is_full).filter(|_| self.state.is_served())
     }
 
@@ -214,23 +214,23 @@ pub enum VolumeState {
     Online,
     /// Served, with fewer replicas in sync than are asked for. Never the state of a snapshot.
     Degraded {
-        /// Machine-readable reason, in CamelCase.
-        reason: String,
+        /// Kind of problem, for programs.
+        reason: ProblemReason,
         /// Human-readable message.
         message: String,
     },
     /// Volume whose node is not connected or does not serve it at the moment; the data is believed to be
     /// there.
     Unavailable {
-        /// Machine-readable reason, in CamelCase.
-        reason: String,
+        /// Kind of problem, for programs.
+        reason: ProblemReason,
         /// Human-readable message.
         message: String,
     },
     /// Volume whose data is lost, as its node says.
     Faulted {
-        /// Machine-readable reason, in CamelCase.
-        reason: String,
+        /// Kind of problem, for programs.
+        reason: ProblemReason,
         /// Human-readable message.
         message: String,
     },
@@ -281,34 +281,27 @@ pub struct VolumeObserved {
 }
 
 impl VolumeObserved {
-    /// Reason for data that is being restored from the trash and was not reported since.
-    const RETURNING: &'static str = "Returning";
-    /// Reason for data that was purged before it could be restored.
-    const PURGED: &'static str = "Purged";
-    /// Reason that a daemon reports for data that existed and is not found.
-    const MISSING: &'static str = "VolumeMissing";
-
     /// The health of data that comes back from the trash.
     pub(crate) fn returning() -> VolumeHealth {
         VolumeHealth::Unavailable {
-            reason: Self::RETURNING.to_owned(),
+            reason: ProblemReason::Returning,
             message: "it comes back from the trash; its node has not taken it up yet".to_owned(),
         }
     }
 
     /// Returns true if it comes back from the trash and its node has not reported it since.
     pub fn is_returning(&self) -> bool {
-        matches!(&self.health, VolumeHealth::Unavailable { reason, .. } if reason == Self::RETURNING)
+        matches!(&self.health, VolumeHealth::Unavailable { reason: ProblemReason::Returning, .. })
     }
 
     /// Returns true if its pool is open, and does not have it.
     pub(crate) fn is_missing(&self) -> bool {
-        matches!(&self.health, VolumeHealth::Faulted { reason, .. } if reason == Self::MISSING)
+        matches!(&self.health, VolumeHealth::Faulted { reason, .. } if *reason == Reason::VolumeMissing)
     }
 
     /// Returns true if its data was purged before it could be brought back.
     pub fn is_purged(&self) -> bool {
-        matches!(&self.health, VolumeHealth::Faulted { reason, .. } if reason == Self::PURGED)
+        matches!(&self.health, VolumeHealth::Faulted { reason: ProblemReason::Purged, .. })
     }
 
     /// Filters a report about data that comes back from the trash; `None` leaves what is known.
@@ -323,11 +316,11 @@ impl VolumeObserved {
             return Some(self);
         };
         match &self.health {
-            VolumeHealth::Faulted { reason, .. } if reason == Self::MISSING => {
+            VolumeHealth::Faulted { reason, .. } if *reason == Reason::VolumeMissing => {
                 let message = "its pool needed the space and purged it before it could be brought back: its data is gone; delete \
                                this object";
                 let health =
-                    VolumeHealth::Faulted { reason: Self::PURGED.to_owned(), message: message.to_owned() };
+                    VolumeHealth::Faulted { reason: ProblemReason::Purged, message: message.to_owned() };
                 Some(Self { health, ..self })
             }
             VolumeHealth::Creating | VolumeHealth::Unavailable { .. } if known.is_purged() => None,
@@ -347,15 +340,15 @@ pub enum VolumeHealth {
     Online,
     /// Data that is there, or may be, and is not served.
     Unavailable {
-        /// Machine-readable reason, in CamelCase.
-        reason: String,
+        /// Kind of problem, for programs.
+        reason: ProblemReason,
         /// Human-readable message.
         message: String,
     },
     /// Lost data.
     Faulted {
-        /// Machine-readable reason, in CamelCase.
-        reason: String,
+        /// Kind of problem, for programs.
+        reason: ProblemReason,
         /// Human-readable message.
         message: String,
     },
@@ -366,27 +359,26 @@ impl VolumeHealth {
     pub(crate) fn is_sound(&self) -> bool {
         match self {
             Self::Online => true,
-            Self::Unavailable { reason, .. } => reason == basalt_desired::Reason::NotServed.as_str(),
+            Self::Unavailable { reason, .. } => *reason == Reason::NotServed,
             Self::Creating | Self::Faulted { .. } => false,
         }
     }
 
     /// Returns true if the data is sound, and only the key is missing.
     pub(crate) fn is_locked(&self) -> bool {
-        matches!(self, Self::Unavailable { reason, .. } if reason == basalt_desired::Reason::Locked.as_str())
+        matches!(self, Self::Unavailable { reason, .. } if *reason == Reason::Locked)
     }
 
     /// True if the node has found the data newer than its desired state.
     pub(crate) fn is_refusal(&self) -> bool {
-        use basalt_desired::Reason::{RevertUnknown, VolumeConflict};
         let (Self::Unavailable { reason, .. } | Self::Faulted { reason, .. }) = self else { return false };
-        [RevertUnknown, VolumeConflict].iter().any(|it| it.as_str() == reason)
+        reason.is_among(&[Reason::RevertUnknown, Reason::VolumeConflict])
     }
 
     /// Health of data whose node is not connected.
     pub(crate) fn not_connected(node: &NodeName) -> Self {
         let message = format!("node {node} is not connected to the control plane");
-        Self::Unavailable { reason: "NodeNotConnected".to_owned(), message }
+        Self::Unavailable { reason: ProblemReason::NodeNotConnected, message }
     }
 }
 

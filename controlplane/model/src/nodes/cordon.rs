@@ -1,6 +1,6 @@
 //! Cordons of Kubernetes nodes, and their way to a release (docs/internals/drains.md).
 
-use super::{Nodes, Problem};
+use super::{Nodes, Problem, ProblemReason};
 use crate::ids::{MemberId, NodeName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -114,16 +114,23 @@ impl Cordon {
         match (self.phase, &self.obstacle, &self.warning) {
             (CordonPhase::Returning, obstacle, _) => {
                 let why = obstacle.as_ref().map_or("it catches up", |obstacle| &obstacle.message);
-                Problem::new("NodeReturning", format!("uncordoned, and still counts as down: {why}"))
+                Problem::new(
+                    ProblemReason::NodeReturning,
+                    format!("uncordoned, and still counts as down: {why}"),
+                )
             }
-            (CordonPhase::Released, Some(obstacle), _) => {
-                Problem::new("ReleasedNodeNeeded", format!("do not stop it: {}", obstacle.message))
-            }
+            (CordonPhase::Released, Some(obstacle), _) => Problem::new(
+                ProblemReason::ReleasedNodeNeeded,
+                format!("do not stop it: {}", obstacle.message),
+            ),
             (_, Some(obstacle), _) => obstacle.clone(),
-            (_, None, Some(warning)) => Problem::new("NodeReleased", format!("it may stop, but {warning}")),
-            (_, None, None) => {
-                Problem::new("NodeReleased", "it may stop, and counts as down until it is uncordoned")
+            (_, None, Some(warning)) => {
+                Problem::new(ProblemReason::NodeReleased, format!("it may stop, but {warning}"))
             }
+            (_, None, None) => Problem::new(
+                ProblemReason::NodeReleased,
+                "it may stop, and counts as down until it is uncordoned",
+            ),
         }
     }
 }

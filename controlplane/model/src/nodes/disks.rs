@@ -1,6 +1,6 @@
 //! Evacuations of pools whose disks are failing, and replacements of disks (docs/internals/balance.md).
 
-use super::{DiskObserved, Node, NodeSpec, Nodes, Placement, Problem, release_0_3};
+use super::{DiskObserved, Node, NodeSpec, Nodes, Placement, Problem, ProblemReason, release_0_3};
 use crate::ids::{DiskPath, PoolId, PoolName};
 use basalt_desired::{DiskHealth, PoolHealth, Reason, Renewal};
 use serde::{Deserialize, Serialize};
@@ -93,7 +93,7 @@ impl DiskObserved {
     }
 
     fn has_reason(&self, reason: Reason) -> bool {
-        self.problem.as_ref().is_some_and(|problem| release_0_3::disk_reason(problem) == reason.as_str())
+        self.problem.as_ref().is_some_and(|problem| *release_0_3::disk_reason(problem) == reason)
     }
 }
 
@@ -178,7 +178,7 @@ impl Node {
     pub(crate) fn renewal_refusal(&self, pool: &PoolName) -> Option<&Problem> {
         let seen = self.observed.pools.get(pool)?;
         let mut problems = seen.problem.iter().chain(seen.disks.values().flat_map(|disk| &disk.problem));
-        problems.find(|problem| problem.reason == Reason::UnknownVolumes.as_str())
+        problems.find(|problem| problem.reason == Reason::UnknownVolumes)
     }
 
     /// Returns true if a person has answered that refusal by naming the former disks again.
@@ -213,18 +213,21 @@ impl Node {
         let drain = format!("kubectl basalt drain {} --pool {pool}", self.name);
         let (reason, progress) = match stage {
             EvacuationStage::Dismissed => return None,
-            EvacuationStage::Held(why) => {
-                ("EvacuationHeld", format!("the pool is not evacuated, because {why}; to empty it: {drain}"))
-            }
+            EvacuationStage::Held(why) => (
+                ProblemReason::EvacuationHeld,
+                format!("the pool is not evacuated, because {why}; to empty it: {drain}"),
+            ),
             EvacuationStage::Running => match left() {
-                (0, _) => {
-                    ("Evacuated", "the pool is empty: name a new disk in its place in spec.pools".to_owned())
-                }
-                (left, None) => {
-                    ("Evacuating", format!("the pool is being emptied, with {left} left to move"))
-                }
+                (0, _) => (
+                    ProblemReason::Evacuated,
+                    "the pool is empty: name a new disk in its place in spec.pools".to_owned(),
+                ),
+                (left, None) => (
+                    ProblemReason::Evacuating,
+                    format!("the pool is being emptied, with {left} left to move"),
+                ),
                 (left, Some(why)) => (
-                    "EvacuationBlocked",
+                    ProblemReason::EvacuationBlocked,
                     format!("the pool is to be emptied, with {left} left to move ({why})"),
                 ),
             },
@@ -242,10 +245,10 @@ impl Node {
     ) -> Option<Problem> {
         let (reason, progress) = match &replacement.stage {
             _ if let Some(refusal) = self.renewal_refusal(pool) => {
-                ("ReplacementBlocked", refusal.message.clone())
+                (ProblemReason::ReplacementBlocked, refusal.message.clone())
             }
             ReplacementStage::Named if self.has_blank_replacement(pool) && self.would_wipe_unseen(pool) => (
-                "ReplacementBlocked",
+                ProblemReason::ReplacementBlocked,
                 format!(
                     "it is not open, so the content of its other disks is unknown. Bring back the old disk, or have \
                      them wiped: kubectl basalt abandon-pool {} {pool} --disks-are-lost",
@@ -254,7 +257,7 @@ impl Node {
             ),
             ReplacementStage::Named => return None,
             ReplacementStage::SoleCopies(names) => (
-                "ReplacementBlocked",
+                ProblemReason::ReplacementBlocked,
                 format!(
                     "it has the only usable copy of {names}. Copies that can be read move to other nodes. For the \
                      others, bring back the old disk or a node with another replica, or delete them and purge \
@@ -265,9 +268,11 @@ impl Node {
             ReplacementStage::Clearing => {
                 let (left, why) = left();
                 let why = why.map_or_else(String::new, |why| format!(" ({why})"));
-                ("ReplacingDisk", format!("{left} of its replicas have yet to leave{why}"))
+                (ProblemReason::ReplacingDisk, format!("{left} of its replicas have yet to leave{why}"))
             }
-            ReplacementStage::Creating => ("ReplacingDisk", "its node has yet to create it".to_owned()),
+            ReplacementStage::Creating => {
+                (ProblemReason::ReplacingDisk, "its node has yet to create it".to_owned())
+            }
         };
         Some(Problem::new(
             reason,

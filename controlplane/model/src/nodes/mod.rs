@@ -5,6 +5,7 @@ mod cordon;
 mod disks;
 mod node;
 mod pools;
+mod reason;
 mod release_0_3;
 pub mod space;
 
@@ -17,6 +18,7 @@ pub use node::{
     Problem, SocketObserved, Tombstone,
 };
 pub use pools::{Demand, NoFit, Placement, Selector};
+pub use reason::{ProblemReason, UnknownReason};
 pub use space::{CommittedSpace, OverProvisioning, Room};
 
 use crate::ids::{NodeName, PoolName};

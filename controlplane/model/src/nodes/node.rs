@@ -1,6 +1,6 @@
 //! Storage nodes: specification and last report.
 
-use super::{CacheObserved, CacheSpec, Evacuation, OverProvisioning, Replacement};
+use super::{CacheObserved, CacheSpec, Evacuation, OverProvisioning, ProblemReason, Replacement};
 use crate::ids::{
     BootId, Bytes, ClusterId, DiskPath, Incarnation, InstanceId, NodeName, ObjectUid, PoolId, PoolName,
     Revision, Timestamp, VolumeId,
@@ -61,7 +61,7 @@ pub struct Node {
 impl Node {
     /// Returns true if iSCSI hosts reach the node, or will once its daemon has applied its desired state.
     pub(crate) fn has_portal(&self) -> bool {
-        let failed = |problem: &Problem| problem.reason == Reason::ListenFailed.as_str();
+        let failed = |problem: &Problem| problem.reason == Reason::ListenFailed;
         self.spec.listens_by(Transport::Iscsi)
             && !(self.observed.portals.is_empty() && self.observed.problems.iter().any(failed))
     }
@@ -318,23 +318,20 @@ impl NodeObserved {
 /// Failure with its reason, for people and programs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
-    /// CamelCase word for programs, such as `ListenFailed`.
-    pub reason: String,
+    /// Kind of problem, for programs.
+    pub reason: ProblemReason,
     /// Human-readable message.
     pub message: String,
 }
 
 impl Problem {
-    /// Reason of a node's problem while the leader refuses a daemon that claims to be it.
-    pub const DAEMON_REFUSED: &str = "DaemonRefused";
-
-    pub(crate) fn new(reason: &str, message: impl Into<String>) -> Self {
-        Self { reason: reason.to_owned(), message: message.into() }
+    pub(crate) fn new(reason: ProblemReason, message: impl Into<String>) -> Self {
+        Self { reason, message: message.into() }
     }
 
     /// Returns true if it keeps an RDMA listener out of service.
     pub fn is_about_rdma(&self) -> bool {
-        self.is_among(&[
+        self.reason.is_among(&[
             Reason::RdmaLibraryMissing,
             Reason::RdmaDeviceMissing,
             Reason::RdmaGidMissing,
@@ -345,17 +342,13 @@ impl Problem {
 
     /// Returns true if it keeps a disk from the driver that is requested.
     pub fn is_about_drivers(&self) -> bool {
-        self.is_among(&[
+        self.reason.is_among(&[
             Reason::IommuMissing,
             Reason::IommuGroupShared,
             Reason::VfioMissing,
             Reason::VfioMemoryLimit,
             Reason::DiskNotBound,
         ])
-    }
-
-    pub(crate) fn is_among(&self, reasons: &[Reason]) -> bool {
-        reasons.iter().any(|reason| self.reason == reason.as_str())
     }
 }
 
@@ -400,15 +393,15 @@ impl PoolObserved {
     /// Returns the problem of a pool that runs without one of its disks, or differs from its specification.
     /// Such a pool takes no new volumes, but its volumes can still be snapshotted.
     pub fn unfit(&self) -> Option<&Problem> {
-        let reasons = ["DiskMissing", "PoolLayoutDiffers", "PoolUnitDiffers"];
-        self.problem.as_ref().filter(|problem| reasons.contains(&problem.reason.as_str()))
+        let reasons = [Reason::DiskMissing, Reason::PoolLayoutDiffers, Reason::PoolUnitDiffers];
+        self.problem.as_ref().filter(|problem| problem.reason.is_among(&reasons))
     }
 
     /// Returns the problem of a pool whose disks differ from its specification. Such a pool accepts no new
     /// data, because it may not be found again.
     pub fn other_disks(&self) -> Option<&Problem> {
-        let reasons = ["DiskNotNamed", "DiskNotInUse", "PoolMissing"];
-        self.problem.as_ref().filter(|problem| reasons.contains(&problem.reason.as_str()))
+        let reasons = [Reason::DiskNotNamed, Reason::DiskNotInUse, Reason::PoolMissing];
+        self.problem.as_ref().filter(|problem| problem.reason.is_among(&reasons))
     }
 }
 
@@ -430,21 +423,21 @@ impl DiskObserved {
     /// Returns true if the node found that the disk is not one of the pool's.
     pub fn is_not_the_pools(&self) -> bool {
         self.has(&[
-            "DiskNotInUse",
-            "DiskHoldsForeignData",
-            "DiskOfAnotherCluster",
-            "DiskOfAnotherNode",
-            "DiskOfAnotherPool",
+            Reason::DiskNotInUse,
+            Reason::DiskHoldsForeignData,
+            Reason::DiskOfAnotherCluster,
+            Reason::DiskOfAnotherNode,
+            Reason::DiskOfAnotherPool,
         ])
     }
 
     /// Returns true if the node found that the disk may be a copy of one of the pool's disks.
     pub fn may_be_a_copy(&self) -> bool {
-        self.has(&["DiskTwice", "DiskOutdated"])
+        self.has(&[Reason::DiskTwice, Reason::DiskOutdated])
     }
 
-    fn has(&self, reasons: &[&str]) -> bool {
-        self.problem.as_ref().is_some_and(|problem| reasons.contains(&problem.reason.as_str()))
+    fn has(&self, reasons: &[Reason]) -> bool {
+        self.problem.as_ref().is_some_and(|problem| problem.reason.is_among(reasons))
     }
 }
 

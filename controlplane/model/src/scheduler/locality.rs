@@ -10,7 +10,7 @@ use super::target::missing_host;
 use super::timers::Condition;
 use crate::data::{Replica, Stage};
 use crate::ids::{NodeName, PoolName};
-use crate::nodes::{Placement, Problem};
+use crate::nodes::{Placement, Problem, ProblemReason};
 use crate::placement::Spread;
 use basalt_clock::mark;
 use basalt_desired::ReplicaRole;
@@ -71,7 +71,9 @@ impl<'a> Review<'a> {
             && self.has_listeners(local)
             && missing_host(target, local).is_none();
         let node = local.node();
+        let cause =
+            || Problem::new(ProblemReason::FollowsPod, format!("the volume is attached to node {node}"));
         (fits && self.notes.timers.lasted(Condition::TargetAwayFromPod(node.clone()), FOLLOW_DELAY))
-            .then(|| (local, Problem::new("FollowsPod", format!("the volume is attached to node {node}"))))
+            .then(|| (local, cause()))
     }
 }

@@ -11,7 +11,7 @@ use super::{Decision, Review, Step};
 use crate::compose::new_key;
 use crate::data::{Replica, Replication};
 use crate::ids::{NodeName, VolumeId};
-use crate::nodes::Problem;
+use crate::nodes::{Problem, ProblemReason};
 use crate::state::State;
 use basalt_clock::Random;
 use std::collections::BTreeSet;
@@ -86,7 +86,7 @@ impl Review<'_> {
     pub(super) fn prepare_first_key(&mut self) {
         let successor = self.successors().next().filter(|_| self.replication.is_target_stale());
         if let Some(next) = successor {
-            let cause = Problem::new("ReplicaFailed", "the target's replica was out of sync");
+            let cause = Problem::new(ProblemReason::ReplicaFailed, "the target's replica was out of sync");
             self.steps.push(Step::Target { replica: next.id, cause: Some(cause) });
         }
     }

@@ -9,7 +9,7 @@ use super::repair::Goal;
 use super::timers::Condition;
 use crate::data::{Replica, Volume};
 use crate::ids::{Bytes, NodeName, PoolName};
-use crate::nodes::{Placement, Problem, space};
+use crate::nodes::{Placement, Problem, ProblemReason, space};
 use crate::placement::Spread;
 use crate::state::State;
 use basalt_clock::mark;
@@ -67,7 +67,7 @@ impl<'a> Review<'a> {
                 "pool {pool} of node {node} is more than {}% full, and no other pool has room for its replica: make room, or add a node",
                 space::NEAR_FULL
             );
-            return self.report_misplaced(Some(Problem::new("PoolNearFull", message)));
+            return self.report_misplaced(Some(Problem::new(ProblemReason::PoolNearFull, message)));
         };
         mark!("failover-pool-relieved");
         let freed = state.volumes().get(&self.id).map(freed_by_removal).unwrap_or_default();

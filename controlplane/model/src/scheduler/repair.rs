@@ -8,7 +8,7 @@ use super::{RECHECK_DELAY, Review, Step};
 use crate::compose::new_id;
 use crate::data::{Lifecycle, Need, Replica, ReplicaPolicy, Snapshot, Stage, Volume, VolumeHealth};
 use crate::ids::{Bytes, Epoch, NodeName, PoolName, RunningTime};
-use crate::nodes::{Demand, NoFit, Placement, Problem, Selector};
+use crate::nodes::{Demand, NoFit, Placement, Problem, ProblemReason, Selector};
 use crate::placement::{Request, Spread};
 use basalt_clock::planted;
 use basalt_desired::{IntegrityReport, ReplicaRole};
@@ -100,11 +100,11 @@ impl Review<'_> {
 
     /// Reports for as long as a released volume waits for a person, because its state does not show that.
     fn report_doubt(&mut self, volume: &Volume) {
-        const REASON: &str = "SetUnverified";
+        let misplaced = self.replication.misplaced.as_ref();
         if volume.awaits_adoption() {
             let message = "its in-sync set is in doubt: adopt it and choose a replica, or delete it";
-            self.report_misplaced(Some(Problem::new(REASON, message)));
-        } else if self.replication.misplaced.as_ref().is_some_and(|problem| problem.reason == REASON) {
+            self.report_misplaced(Some(Problem::new(ProblemReason::SetUnverified, message)));
+        } else if misplaced.is_some_and(|it| it.reason == ProblemReason::SetUnverified) {
             self.report_misplaced(None);
         }
     }
@@ -224,7 +224,7 @@ impl Review<'_> {
         let (host, to) = stays.map(|member| Some((missing_host(target, member)?, member.node()))).min()??;
         let message =
             format!("the target stays on node {} until host {host} connects to node {to} too", target.node());
-        Some(Problem::new("HostLacksPath", message))
+        Some(Problem::new(ProblemReason::HostLacksPath, message))
     }
 
     /// Adds a replica if one is missing, two share a zone, or a pool is nearly full. Reports why none can be
@@ -270,7 +270,7 @@ impl Review<'_> {
             Err(no_fit) if missing => {
                 let remedy = self.blocked_node_advice().unwrap_or_default();
                 Problem::new(
-                    "NoPoolFits",
+                    ProblemReason::NoPoolFits,
                     format!("a replica is needed on another node, and {no_fit}{remedy}"),
                 )
             }
@@ -463,5 +463,5 @@ fn covers(report: &IntegrityReport, copy: &Replica) -> bool {
 
 fn zone_shared(label: &str) -> Problem {
     let message = format!("replicas share a zone: no pool with another value of label {label} can take one");
-    Problem::new("ZoneShared", message)
+    Problem::new(ProblemReason::ZoneShared, message)
 }

@@ -8,7 +8,7 @@
 use super::Review;
 use super::survey::Action;
 use crate::data::{DatasetRef, Need, Replica, Snapshot, Volume};
-use crate::nodes::{Node, Placement, ReplacementStage};
+use crate::nodes::{Node, Placement, ProblemReason, ReplacementStage};
 use crate::state::State;
 use crate::trash::Trashed;
 use basalt_desired::ReplicaRole;
@@ -104,8 +104,8 @@ impl Review<'_> {
     /// a successor. One that still works waits for as long as a successor can be placed.
     pub(super) fn makes_way(&self, replica: &Replica, count: usize) -> bool {
         let works = replica.role == ReplicaRole::InSync && replica.is_online();
-        let is_stuck =
-            self.replication.misplaced.as_ref().is_some_and(|problem| problem.reason == "NoPoolFits");
+        let misplaced = self.replication.misplaced.as_ref();
+        let is_stuck = misplaced.is_some_and(|problem| problem.reason == ProblemReason::NoPoolFits);
         (!works || is_stuck) && self.is_dispensable(replica, count)
     }
 

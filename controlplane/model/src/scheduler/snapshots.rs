@@ -5,7 +5,7 @@
 use super::repair::Goal;
 use super::{Review, Step};
 use crate::data::{Need, Replica, Replication, Snapshot, Volume};
-use crate::nodes::{Placement, Problem, Selector};
+use crate::nodes::{Placement, Problem, ProblemReason, Selector};
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 use std::time::Duration;
@@ -92,7 +92,7 @@ impl Review<'_> {
             let message = format!(
                 "pool {pool} of node {node} has a replica of the volume, and cannot take a copy now{remedy}"
             );
-            self.report_misplaced(Some(Problem::new("NoPoolFits", message)));
+            self.report_misplaced(Some(Problem::new(ProblemReason::NoPoolFits, message)));
         }
     }
 
@@ -185,6 +185,6 @@ impl Review<'_> {
              good copy of a block. Keep that pool readable for the repair. If it is lost, abandon it or delete \
              the snapshot (docs/operate/corruption.md)"
         );
-        Some(Problem::new("AwaitingRepair", message))
+        Some(Problem::new(ProblemReason::AwaitingRepair, message))
     }
 }

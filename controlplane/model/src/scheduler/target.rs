@@ -17,7 +17,7 @@ use super::timers::{Condition, back_off};
 use super::{Review, Step};
 use crate::data::{Replica, Stage, Volume};
 use crate::ids::Epoch;
-use crate::nodes::{Drain, Problem};
+use crate::nodes::{Drain, Problem, ProblemReason};
 use basalt_clock::mark;
 use basalt_desired::{MirrorPhase, ReplicaRole};
 use basalt_ids::ReplicaId;
@@ -53,8 +53,6 @@ const HOST_CUT_OFF_WAIT: Duration = Duration::from_secs(5);
 const SILENT_HOST_WAIT: Duration = Duration::from_secs(1);
 /// Minimum interval between two moves for a cut-off host.
 const HOST_MOVE_INTERVAL: Duration = Duration::from_secs(60);
-/// Condition reason of a move for a cut-off host.
-const HOST_CUT_OFF: &str = "HostCutOff";
 
 impl<'a> Review<'a> {
     /// Issues a new epoch or changes the in-sync set if that is needed, and returns true if it did.
@@ -89,7 +87,7 @@ impl<'a> Review<'a> {
         };
         let chosen = self.successors().min_by_key(rank)?;
         let all_available = replication.members().all(|member| self.is_available(member));
-        let cause = (!forming).then(|| Problem::new("Resumed", "the volume is served again"));
+        let cause = (!forming).then(|| Problem::new(ProblemReason::Resumed, "the volume is served again"));
         (all_available || self.notes.timers.lasted(Condition::NoTarget, FIRST_TARGET_WAIT))
             .then_some((chosen, cause))
     }
@@ -132,20 +130,23 @@ impl<'a> Review<'a> {
         let missed = self.successors().any(|member| member.misses_target(epoch));
         if missed && !self.responsive.contains(node) && self.notes.timers.reached(LEADER_GRACE) {
             return Some(Problem::new(
-                "TargetDown",
+                ProblemReason::TargetDown,
                 format!("node {node} was not heard and asked for no lease"),
             ));
         }
         if !self.state.nodes.is_live(node) && !target.is_lost() {
             let lost = self.notes.timers.lasted(Condition::Lost(epoch), NODE_LOST_TIMEOUT);
             return lost.then(|| {
-                Problem::new("NodeLost", format!("node {node} was not connected to the control plane"))
+                Problem::new(
+                    ProblemReason::NodeLost,
+                    format!("node {node} was not connected to the control plane"),
+                )
             });
         }
         let failed = !target.role.is_member() || !target.is_online();
         failed.then(|| {
             Problem::new(
-                "ReplicaFailed",
+                ProblemReason::ReplicaFailed,
                 format!("the replica on node {node} was out of sync or out of service"),
             )
         })
@@ -163,7 +164,8 @@ impl<'a> Review<'a> {
                 0 => (same.or(next), Duration::ZERO),
                 _ => (next.or(same), back_off(EPOCH_BACK_OFF.0, retries - 1, EPOCH_BACK_OFF.1)),
             };
-            let cause = Problem::new("TargetRestarted", format!("node {node} asked for a new epoch"));
+            let cause =
+                Problem::new(ProblemReason::TargetRestarted, format!("node {node} asked for a new epoch"));
             return self.notes.timers.lasted(Condition::Ended(epoch), delay).then_some((chosen?, cause));
         }
         if self.replication.awaited(epoch).next().is_some() {
@@ -178,12 +180,16 @@ impl<'a> Review<'a> {
         let stuck =
             phase != Some(MirrorPhase::Serving) && lasted(Condition::Fencing(epoch), TAKEOVER_TIMEOUT);
         match () {
-            () if hung => {
-                Some((next?, Problem::new("TargetHung", format!("node {node} asked for no lease"))))
-            }
+            () if hung => Some((
+                next?,
+                Problem::new(ProblemReason::TargetHung, format!("node {node} asked for no lease")),
+            )),
             () if stuck => Some((
                 next?,
-                Problem::new("TakeoverStuck", format!("node {node} did not finish its takeover")),
+                Problem::new(
+                    ProblemReason::TakeoverStuck,
+                    format!("node {node} did not finish its takeover"),
+                ),
             )),
             () => None,
         }
@@ -204,7 +210,7 @@ impl<'a> Review<'a> {
             .find(|member| self.is_available(member))
             .or(has_turn.then_some(next))?;
         let cause = Problem::new(
-            "TakeoverStuck",
+            ProblemReason::TakeoverStuck,
             format!("node {} reached no replica with all writes", target.node()),
         );
         self.notes
@@ -238,7 +244,10 @@ impl<'a> Review<'a> {
         if let Some(better) = self.best_successor(better, retained) {
             return Some((
                 better,
-                Problem::new("TargetIsolated", format!("node {} reached no other replica", target.node())),
+                Problem::new(
+                    ProblemReason::TargetIsolated,
+                    format!("node {} reached no other replica", target.node()),
+                ),
             ));
         }
         // A takeover waits for no host to connect, because its hosts have waited for the failover already.
@@ -276,10 +285,12 @@ impl<'a> Review<'a> {
         };
         let cause = match self.state.nodes.sheds_targets(&target.placement) {
             true if self.state.cordons().contains_key(node) => {
-                Problem::new("Drained", format!("node {node} was cordoned"))
+                Problem::new(ProblemReason::Drained, format!("node {node} was cordoned"))
             }
-            true => Problem::new("Drained", format!("node {node} was drained")),
-            false => Problem::new("ReplicaLeaving", format!("the replica on node {node} was to go")),
+            true => Problem::new(ProblemReason::Drained, format!("node {node} was drained")),
+            false => {
+                Problem::new(ProblemReason::ReplicaLeaving, format!("the replica on node {node} was to go"))
+            }
         };
         Some((self.best_successor(self.successors().filter(fits), retained)?, cause))
     }
@@ -296,7 +307,10 @@ impl<'a> Review<'a> {
                 && missing_host(target, member).is_none()
         };
         let best = self.best_successor(self.successors().filter(fits), retained)?;
-        Some((best, Problem::new("NoPortal", format!("node {} had no iSCSI portal", target.node()))))
+        Some((
+            best,
+            Problem::new(ProblemReason::NoPortal, format!("node {} had no iSCSI portal", target.node())),
+        ))
     }
 
     /// Returns a move to a successor that all hosts reach, if some host cannot reach the target. Also reports
@@ -308,7 +322,8 @@ impl<'a> Review<'a> {
         retained: &[ReplicaId],
     ) -> Option<(&'a Replica, Problem)> {
         let replication = self.replication;
-        let moved = replication.last_move.as_ref().is_some_and(|cause| cause.reason == HOST_CUT_OFF);
+        let moved =
+            replication.last_move.as_ref().is_some_and(|cause| cause.reason == ProblemReason::HostCutOff);
         let may_move = !moved || self.notes.timers.lasted(Condition::MovedForHost(epoch), HOST_MOVE_INTERVAL);
         if !self.is_available(target) {
             return None;
@@ -317,7 +332,7 @@ impl<'a> Review<'a> {
         let witness = |standby: &'a Replica| Some((missing_host(standby, target)?, standby.node()));
         let cut = online().filter_map(witness).min().and_then(|(host, standby)| {
             let message = format!("host {host} reaches node {standby}, but not node {}", target.node());
-            let problem = Problem::new(HOST_CUT_OFF, message);
+            let problem = Problem::new(ProblemReason::HostCutOff, message);
             let known = replication.cut_link.as_ref() == Some(&problem);
             let is_silent = target.report().is_some_and(|report| report.silent_hosts.contains(host));
             let wait = if is_silent { SILENT_HOST_WAIT } else { HOST_CUT_OFF_WAIT };

@@ -824,7 +824,7 @@ fn report_disks(
     problem: Option<&str>,
     disks: &[(&str, DiskHealth, Option<&str>)],
 ) -> Body {
-    let problem_of = |reason: &str| Problem { reason: reason.to_owned(), message: "so it is".to_owned() };
+    let problem_of = |reason: &str| Problem { reason: reason.into(), message: "so it is".to_owned() };
     let Body::ReportNode(mut body) = report(1, 1, 1, 100, BTreeMap::new()) else { unreachable!() };
     let seen = body.observed.as_mut().unwrap().pools.get_mut(&pool()).unwrap();
     seen.health = health;

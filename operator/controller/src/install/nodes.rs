@@ -7,7 +7,7 @@ use basalt_crds::{ADDRESS_ANNOTATION, StorageNode};
 use basalt_install::{
     Action, Candidate, LocalVolume, MachinesView, Memory, NodeAction, Observed, Plan, Timers, digest, plan,
 };
-use basalt_model::{MemberId, Mutation, Node, claimed_pool_name};
+use basalt_model::{MemberId, Mutation, Node, ProblemReason, Reason, claimed_pool_name};
 use basalt_plan::{Event, EventKind};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::Resource as _;
@@ -85,8 +85,9 @@ pub(super) fn view(highest_member: MemberId, nodes: &[Node]) -> MachinesView {
     let refused_claims = |node: &Node| {
         let refused = node.observed.pools.iter().filter(|(name, pool)| {
             let disks = node.spec.pools.get(*name).into_iter().flat_map(|pool| &pool.disks);
-            let reason = pool.problem.as_ref().map_or("", |problem| problem.reason.as_str());
-            pool.id.is_none() && is_refused_claim(name.as_str(), disks.map(|disk| disk.as_str()), reason)
+            let disks = disks.map(|disk| disk.as_str());
+            pool.id.is_none()
+                && pool.problem.as_ref().is_some_and(|it| is_refused_claim(name.as_str(), disks, &it.reason))
         });
         (node.name.to_string(), refused.map(|(name, _)| name.to_string()).collect())
     };
@@ -101,9 +102,17 @@ pub(super) fn view(highest_member: MemberId, nodes: &[Node]) -> MachinesView {
 
 /// Returns true if a pool that does not exist has the disk that the rule chose, and that disk has found a
 /// user since. A person may have named another disk in its place.
-fn is_refused_claim<'a>(pool: &str, mut disks: impl Iterator<Item = &'a str>, reason: &str) -> bool {
-    matches!(reason, "DiskInUse" | "DiskHoldsForeignData" | "DiskOfAnotherPool" | "DiskOfAnotherCluster")
-        && disks.any(|path| claimed_pool_name(&digest(path)) == pool)
+fn is_refused_claim<'a>(
+    pool: &str,
+    mut disks: impl Iterator<Item = &'a str>,
+    reason: &ProblemReason,
+) -> bool {
+    reason.is_among(&[
+        Reason::DiskInUse,
+        Reason::DiskHoldsForeignData,
+        Reason::DiskOfAnotherPool,
+        Reason::DiskOfAnotherCluster,
+    ]) && disks.any(|path| claimed_pool_name(&digest(path)) == pool)
 }
 
 /// Carries an action out, and returns the event that tells of it.
@@ -200,7 +209,7 @@ mod tests {
     #[test]
     fn a_claim_is_refused_if_the_disk_of_the_rule_has_found_a_user() {
         let pool = claimed_pool_name(&digest("/one"));
-        let is_refused = |disk, reason| is_refused_claim(&pool, [disk].into_iter(), reason);
+        let is_refused = |disk, reason: &str| is_refused_claim(&pool, [disk].into_iter(), &reason.into());
         assert!(is_refused("/one", "DiskInUse") && is_refused("/one", "DiskHoldsForeignData"));
         assert!(!is_refused("/one", "DiskMissing") && !is_refused("/named-by-a-person", "DiskInUse"));
     }

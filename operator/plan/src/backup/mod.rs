@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use basalt_crds::{self as crds, Backup, BackupTarget};
 use basalt_model::{
-    FeatureLevel, Lifecycle, Node, NodeName, ObjectUid, Placement, ReplacementStage, Snapshot, Volume,
-    VolumeId, VolumeState,
+    FeatureLevel, Lifecycle, Node, NodeName, ObjectUid, Placement, Reason, ReplacementStage, Snapshot,
+    Volume, VolumeId, VolumeState,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -227,7 +227,7 @@ fn is_lost(snapshot: &Snapshot) -> bool {
 /// Returns the message of a snapshot that a pool has deleted for its space.
 fn why_expended(snapshot: &Snapshot) -> Option<&str> {
     match &snapshot.state {
-        VolumeState::Unavailable { reason, message } if reason == Problem::EXPENDED => Some(message),
+        VolumeState::Unavailable { reason, message } if *reason == Reason::Expended => Some(message),
         _ => None,
     }
 }

@@ -53,7 +53,7 @@ fn condition<'a>(conditions: &'a [Condition], type_: &str) -> (&'a str, &'a str,
 #[test]
 fn hosts_that_share_an_identifier_are_told_of_where_access_is() {
     let mut world = World::new();
-    let (reason, message) = ("HostsShareIdentifier".to_owned(), "hosts a and b".to_owned());
+    let (reason, message) = ("HostsShareIdentifier".into(), "hosts a and b".to_owned());
     world.control.shortfall = Some(Problem { reason, message });
     world.create_node("n");
     world.create_volume("v", ReclaimPolicy::Delete);

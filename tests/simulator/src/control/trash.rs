@@ -95,7 +95,7 @@ impl Bin {
 impl StandIn {
     /// Health of a volume that was there and is not found, as the agent reports it.
     pub(crate) fn missing() -> VolumeHealth {
-        VolumeHealth::Faulted { reason: "VolumeMissing".to_owned(), message: "it is not there".to_owned() }
+        VolumeHealth::Faulted { reason: "VolumeMissing".into(), message: "it is not there".to_owned() }
     }
 }
 

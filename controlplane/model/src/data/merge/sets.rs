@@ -208,7 +208,8 @@ pub(crate) fn check_choice(
         ));
     }
     // A replica that only lacks space for its rebuild can serve.
-    let lacks_room = matches!(&chosen.health, VolumeHealth::Unavailable { reason, .. } if reason == Reason::PoolFull.as_str());
+    let lacks_room =
+        matches!(&chosen.health, VolumeHealth::Unavailable { reason, .. } if *reason == Reason::PoolFull);
     if !(chosen.is_intact() || (lacks_room && chosen.internal.provisioned)) {
         return Err(format!(
             "the replica on node {node} is not in service; bring it back, or choose another"

@@ -105,7 +105,7 @@ impl Played {
     }
 
     fn reason(&self, n: u8) -> String {
-        self.notice(n).map(|notice| notice.reason).unwrap_or_default()
+        self.notice(n).map(|notice| notice.reason.to_string()).unwrap_or_default()
     }
 }
 

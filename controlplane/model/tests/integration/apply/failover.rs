@@ -223,7 +223,7 @@ fn a_host_that_connects_to_all_paths_is_no_longer_cut_off() {
     played.pass(5);
     connect_host(&mut played, &[1]);
     played.pass(30);
-    assert_eq!(played.replication().cut_link.as_ref().unwrap().reason, "HostCutOff");
+    assert_eq!(played.replication().cut_link.as_ref().unwrap().reason.as_str(), "HostCutOff");
     connect_host(&mut played, &[0, 1, 2]);
     played.pass(1);
     assert_eq!((played.target(), &played.replication().cut_link), (Some(2), &None));
@@ -268,7 +268,7 @@ fn a_drain_leaves_no_host_behind_unless_the_node_is_to_stop() {
     let mut played = Played::serving(3, 2);
     connect_host(&mut played, &[0]);
     played.drain(0, Drain::Node, true);
-    assert_eq!(played.replication().misplaced.as_ref().unwrap().reason, "HostLacksPath");
+    assert_eq!(played.replication().misplaced.as_ref().unwrap().reason.as_str(), "HostLacksPath");
     played.drain(0, Drain::Targets, true);
     assert_eq!((played.cause(), played.replicas()), ("Drained", vec![1, 2]));
 }

@@ -92,7 +92,7 @@ impl Played {
 
     fn assert_awaits_repair_from(&self, n: u8) {
         let problem = self.snapshot_copies().misplaced.clone().unwrap();
-        assert_eq!(problem.reason, "AwaitingRepair");
+        assert_eq!(problem.reason.as_str(), "AwaitingRepair");
         assert!(problem.message.contains(&format!("pool {} of node {}", pool(), node(n))), "{problem:?}");
         assert_eq!(self.snapshot_copies().obstacle(), Some(problem.message));
     }

@@ -228,7 +228,7 @@ fn unlisted_data_holds_back_the_version_that_it_needs_only_after_a_restore() {
 fn a_copy_that_refuses_its_daemons_destroys_no_key() {
     let (mut played, id) = Played::with_key();
     played.ask(Mutation::DeleteVolume { name: name(0), uid: None, retention: None }).unwrap();
-    let refused = Problem { reason: Problem::DAEMON_REFUSED.to_owned(), message: String::new() };
+    let refused = Problem { reason: "DaemonRefused".into(), message: String::new() };
     played.change_report(1, |observed| observed.problems = vec![refused]);
     assert_eq!(played.change_key(id, KeyChange::Destroy), Err(KeyRefusal::Unreported(node(1)).into()));
 }

@@ -403,7 +403,7 @@ impl Played {
     }
 
     pub(super) fn cause(&self) -> &str {
-        &self.replication().last_move.as_ref().unwrap().reason
+        self.replication().last_move.as_ref().unwrap().reason.as_str()
     }
 
     /// State of volume 0 with its reason.

@@ -229,7 +229,7 @@ fn replicas_share_a_zone_only_while_no_other_has_room() {
     played.add_node(3, "b");
     let replica_policy = ReplicaPolicy { spread_label: Some("zone".into()), ..ReplicaPolicy::default() };
     played.create(0, VolumeSpec { replica_policy, ..replicated(3) }).unwrap();
-    assert_eq!(played.replication().misplaced.as_ref().unwrap().reason, "ZoneShared");
+    assert_eq!(played.replication().misplaced.as_ref().unwrap().reason.as_str(), "ZoneShared");
     played.add_node(4, "c");
     played.pass(16);
     assert_eq!((played.replicas(), &played.replication().misplaced), (vec![0, 3, 4], &None));
@@ -244,7 +244,7 @@ fn the_zone_label_of_kubernetes_holds_once_pools_have_it() {
     (0..2).for_each(|n| {
         played.ask(Mutation::PutNode { name: node(n), uid: None, spec: spec.clone() }).unwrap()
     });
-    assert_eq!(played.replication().misplaced.as_ref().unwrap().reason, "ZoneShared");
+    assert_eq!(played.replication().misplaced.as_ref().unwrap().reason.as_str(), "ZoneShared");
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn a_drain_keeps_redundancy_and_says_why_it_waits() {
     let mut played = Played::serving(2, 2);
     played.drain(0, Drain::Pool(pool()), true);
     assert_eq!((played.target(), played.members()), (Some(1), vec![0, 1]));
-    assert_eq!(played.replication().misplaced.as_ref().unwrap().reason, "NoPoolFits");
+    assert_eq!(played.replication().misplaced.as_ref().unwrap().reason.as_str(), "NoPoolFits");
     played.add_node(2, "");
     played.pass(16);
     played.ask(Mutation::DeleteNode { name: node(0), uid: None }).unwrap();

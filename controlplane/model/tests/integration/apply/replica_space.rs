@@ -149,7 +149,7 @@ fn crowded() -> Played {
 fn replicas_leave_a_nearly_full_pool_until_it_has_room() {
     let mut played = crowded();
     played.pass(20);
-    assert_eq!(played.misplaced().reason, "PoolNearFull");
+    assert_eq!(played.misplaced().reason.as_str(), "PoolNearFull");
     played.slow = true;
     played.add_node(2, "");
     played.pass(16);

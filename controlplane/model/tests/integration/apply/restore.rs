@@ -141,7 +141,7 @@ fn a_snapshot_is_repaired_while_its_released_volume_waits_for_a_choice() {
 fn a_released_volume_says_that_it_waits_for_a_choice_until_it_is_adopted() {
     let (mut played, id) = released_in_doubt();
     let set = played.state.volumes()[&id].replication.as_ref().unwrap();
-    assert_eq!(set.misplaced.as_ref().unwrap().reason, "SetUnverified");
+    assert_eq!(set.misplaced.as_ref().unwrap().reason.as_str(), "SetUnverified");
     let spec = replicated(2);
     played.ask(Mutation::CreateVolume { name: name(0), uid: None, adopt: Some(id), spec }).unwrap();
     assert_eq!(played.phase(), "Unavailable SetUnverified");
@@ -194,7 +194,7 @@ fn a_takeover_waits_until_the_silent_member_is_given_up() {
         panic!("{}", played.phase())
     };
     assert!(
-        reason == "AwaitingReplica"
+        reason.as_str() == "AwaitingReplica"
             && message.contains("node n2 may still have them (n2: ")
             && message.contains("--accept-loss"),
         "{reason}: {message}"

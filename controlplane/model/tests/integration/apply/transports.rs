@@ -117,9 +117,9 @@ fn the_state_of_a_socket_follows_its_node() {
     assert_eq!(volume(&played).sockets, [(node(2), listening())].into());
     let reason = |played: &Played| volume(played).sockets[&node(2)].problem.clone().unwrap().reason;
     played.lose(2);
-    assert_eq!(reason(&played), "NodeNotConnected");
+    assert_eq!(reason(&played).as_str(), "NodeNotConnected");
     played.apply(Body::DeleteNode { name: node(2), uid: None }).unwrap();
-    assert_eq!(reason(&played), "NoSuchNode");
+    assert_eq!(reason(&played).as_str(), "NoSuchNode");
 }
 
 #[test]

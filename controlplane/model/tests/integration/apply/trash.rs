@@ -207,7 +207,9 @@ fn a_volume_comes_back_as_it_was() {
     let after = state.volume_named(&name(2)).unwrap();
     assert_eq!((&after.identity, &after.placement), (&before.identity, &before.placement));
     assert!(after.epoch > before.epoch && after.generation == before.generation + 2);
-    assert!(matches!(&after.state, VolumeState::Unavailable { reason, .. } if reason == "Returning"));
+    assert!(
+        matches!(&after.state, VolumeState::Unavailable { reason, .. } if reason.as_str() == "Returning")
+    );
     let desired = state.desired(&node(1)).unwrap();
     assert_eq!((desired.volumes[0].provision, desired.trash.len()), (Provision::Expect, 0));
     // A report from before the deletion says nothing of what is served now.
@@ -222,7 +224,7 @@ fn a_volume_that_comes_back_and_cannot_grow_is_online() {
     let mut state = with_data(false);
     apply(&mut state, delete(1));
     assert!(apply(&mut state, create(1, 1, 1, 1, 44, true)).result.is_ok());
-    let shortfall = Problem { reason: "NoSpace".to_owned(), message: "the pool is full".to_owned() };
+    let shortfall = Problem { reason: "NoSpace".into(), message: "the pool is full".to_owned() };
     let served = VolumeObserved { shortfall: Some(shortfall), ..online(0, 40) };
     apply(&mut state, report(1, 1, 1, 100, BTreeMap::from([(id(1), served)])));
     assert_eq!(state.volumes()[&id(1)].state, VolumeState::Online);
@@ -233,22 +235,23 @@ fn what_was_purged_before_it_came_back_says_so() {
     let mut state = with_data(false);
     apply(&mut state, delete(1));
     assert!(apply(&mut state, create(1, 1, 1, 1, 40, true)).result.is_ok());
-    let health = VolumeHealth::Faulted {
-        reason: "VolumeMissing".to_owned(),
-        message: "not there any more".to_owned(),
-    };
+    let health =
+        VolumeHealth::Faulted { reason: "VolumeMissing".into(), message: "not there any more".to_owned() };
     let missing = VolumeObserved { health, generation: 0, ..seen_online() };
     let news = report(1, 1, 1, 100, BTreeMap::from([(id(1), missing)]));
     for _ in 0..2 {
         apply(&mut state, news.clone());
         let VolumeState::Faulted { reason, message } = &state.volumes()[&id(1)].state else { panic!() };
-        assert!(reason == "Purged" && message.contains("before it could be brought back"), "{message}");
+        assert!(
+            reason.as_str() == "Purged" && message.contains("before it could be brought back"),
+            "{message}"
+        );
     }
     let Body::ReportNode(said) = &news else { unreachable!() };
     assert!(state.news(said).is_none(), "it is told once");
     // The daemon restarts: it says so before it has looked for the data.
     let not_ready = VolumeHealth::Unavailable {
-        reason: "PoolNotReady".to_owned(),
+        reason: "PoolNotReady".into(),
         message: "the volume is being taken into service".to_owned(),
     };
     for health in [not_ready, VolumeHealth::Creating] {
@@ -256,7 +259,10 @@ fn what_was_purged_before_it_came_back_says_so() {
         for news in [report(1, 1, 1, 100, BTreeMap::from([(id(1), seen)])), news.clone()] {
             apply(&mut state, news);
             let state = &state.volumes()[&id(1)].state;
-            assert!(matches!(state, VolumeState::Faulted { reason, .. } if reason == "Purged"), "{state:?}");
+            assert!(
+                matches!(state, VolumeState::Faulted { reason, .. } if reason.as_str() == "Purged"),
+                "{state:?}"
+            );
         }
     }
     // There is nothing to keep.

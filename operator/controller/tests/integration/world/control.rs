@@ -325,6 +325,6 @@ fn rejected(refusal: &Refusal) -> Rejection {
 /// Health that a daemon reports. A snapshot that has given way stays away.
 fn health_of(state: &State, id: VolumeId) -> VolumeHealth {
     let last = state.snapshots().get(&id).and_then(|it| Some(it.observed.as_ref()?.health.clone()));
-    last.filter(|it| matches!(it, VolumeHealth::Unavailable { reason, .. } if reason == "Expended"))
+    last.filter(|it| matches!(it, VolumeHealth::Unavailable { reason, .. } if reason.as_str() == "Expended"))
         .unwrap_or(VolumeHealth::Online)
 }

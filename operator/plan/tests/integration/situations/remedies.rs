@@ -241,7 +241,7 @@ fn fault_pool(world: &mut World) {
 }
 
 fn lose_data(world: &mut World, reason: &str) {
-    world.control.health = VolumeHealth::Faulted { reason: reason.to_owned(), message: "m".to_owned() };
+    world.control.health = VolumeHealth::Faulted { reason: reason.into(), message: "m".to_owned() };
 }
 
 /// Creates a thin volume, whose data then takes the space that `machine` reports.

@@ -74,7 +74,7 @@ fn a_new_mirror_and_a_new_replica_give_no_warning() {
     world.change_volume("v", |spec| spec.replicas = Some(2));
     world.come_to_rest();
     world.decide();
-    let (reason, message) = ("PoolNotReady".to_owned(), "the volume is being opened".to_owned());
+    let (reason, message) = ("PoolNotReady".into(), "the volume is being opened".to_owned());
     world.control.health = basalt_model::VolumeHealth::Unavailable { reason, message };
     world.control.report(&"n".parse().unwrap());
     world.reconcile_volume("v", Crash::Never);
@@ -159,7 +159,7 @@ fn a_single_copy_that_gets_its_mirror_does_not_block_a_drain() {
     world.come_to_rest();
     world.decide();
     world.command(Body::SetDrain { node: "n".parse().unwrap(), drain: Drain::Node, active: true });
-    let (reason, message) = ("PoolNotReady".to_owned(), "the volume is being opened".to_owned());
+    let (reason, message) = ("PoolNotReady".into(), "the volume is being opened".to_owned());
     world.control.health = basalt_model::VolumeHealth::Unavailable { reason, message };
     world.control.report(&"n".parse().unwrap());
     world.reconcile_node("n", Crash::Never);

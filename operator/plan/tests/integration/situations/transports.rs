@@ -35,7 +35,7 @@ fn ordered(world: &World) -> String {
 }
 
 fn problem(reason: &str) -> Problem {
-    Problem { reason: reason.to_owned(), message: "the remedy".to_owned() }
+    Problem { reason: reason.into(), message: "the remedy".to_owned() }
 }
 
 fn warned(world: &World, object: &str, reason: &str) -> bool {

@@ -756,7 +756,7 @@ impl Control {
     pub(crate) fn break_pool(&mut self, name: &str, health: PoolHealth, reason: &str, message: &str) {
         let node = NodeName::new(name).unwrap();
         let mut observed = self.state.nodes()[&node].observed.clone();
-        let problem = Problem { reason: reason.to_owned(), message: message.to_owned() };
+        let problem = Problem { reason: reason.into(), message: message.to_owned() };
         for pool in observed.pools.values_mut() {
             (pool.health, pool.problem) = (health, Some(problem.clone()));
         }

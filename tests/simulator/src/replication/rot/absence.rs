@@ -59,7 +59,10 @@ pub(super) fn absent_holders(world: &mut World, pages: &mut [Page]) -> Result<()
         world.pass(SETTLING)?;
     }
     let copies = world.state.snapshots()[&snapshot].replication.as_ref();
-    if copies.and_then(|set| set.misplaced.as_ref()).is_some_and(|it| it.reason == "AwaitingRepair") {
+    if copies
+        .and_then(|set| set.misplaced.as_ref())
+        .is_some_and(|it| it.reason == basalt_model::ProblemReason::AwaitingRepair)
+    {
         mark!("rot-copy-awaits-repair");
     }
     away.iter().for_each(|node| world.start_node(*node));
