@@ -7,6 +7,7 @@ use basalt_crds::{Backup, BackupTarget, Volume};
 use basalt_model::{KeyId, Mutation, NodeName, VolumeId};
 use serde_json::Value;
 
+use super::BackupReason;
 use crate::{Definition, Event, Rejection};
 
 /// One step for one subject. Every action can be repeated.
@@ -81,52 +82,45 @@ pub enum Reply {
 /// Reason why work does not advance, as a condition shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// One word of docs/reference/reasons.md.
-    pub reason: &'static str,
+    /// Kind of problem, for the planner.
+    pub(super) reason: BackupReason,
     /// Cause and remedy.
     pub message: String,
 }
 
 impl Problem {
-    pub(super) const NOT_FOUND: &str = "BackupNotFound";
-    pub(super) const DAMAGED: &str = "BackupDamaged";
-    pub(super) const EXPENDED: &str = "Expended";
-    pub(super) const NO_SPACE: &str = "NoSpaceLeft";
-    pub(super) const NO_KEY: &str = "BackupKeyNeeded";
-    pub(super) const NO_MOVER: &str = "MoverUnreachable";
-
-    pub(super) fn new(reason: &'static str, message: impl ToString) -> Self {
+    pub(super) fn new(reason: BackupReason, message: impl ToString) -> Self {
         Self { reason, message: message.to_string() }
     }
 
     /// The control plane or the node does not answer. This says nothing about the store or the job.
     pub fn no_mover(message: impl ToString) -> Self {
-        Self::new(Self::NO_MOVER, message)
+        Self::new(BackupReason::MoverUnreachable, message)
     }
 
     /// The target's spec or one of its Secrets cannot be used.
     pub fn invalid_target(message: impl ToString) -> Self {
-        Self::new("TargetInvalid", message)
+        Self::new(BackupReason::TargetInvalid, message)
     }
 
     /// A key is missing or wrong.
     pub fn no_key(message: impl ToString) -> Self {
-        Self::new(Self::NO_KEY, message)
+        Self::new(BackupReason::BackupKeyNeeded, message)
     }
 }
 
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Self {
         let reason = match failure.kind {
-            FailureKind::Invalid => "TargetInvalid",
-            FailureKind::Denied => "StoreDenied",
-            FailureKind::NotFound => Self::NOT_FOUND,
-            FailureKind::Damaged => Self::DAMAGED,
-            FailureKind::Unsupported => "Unsupported",
-            FailureKind::NoSpace => Self::NO_SPACE,
-            FailureKind::KeyNeeded => Self::NO_KEY,
-            FailureKind::PoolUnavailable => "SnapshotUnavailable",
-            FailureKind::Unavailable | FailureKind::TargetIncomplete => "StoreUnavailable",
+            FailureKind::Invalid => BackupReason::TargetInvalid,
+            FailureKind::Denied => BackupReason::StoreDenied,
+            FailureKind::NotFound => BackupReason::BackupNotFound,
+            FailureKind::Damaged => BackupReason::BackupDamaged,
+            FailureKind::Unsupported => BackupReason::Unsupported,
+            FailureKind::NoSpace => BackupReason::NoSpaceLeft,
+            FailureKind::KeyNeeded => BackupReason::BackupKeyNeeded,
+            FailureKind::PoolUnavailable => BackupReason::SnapshotUnavailable,
+            FailureKind::Unavailable | FailureKind::TargetIncomplete => BackupReason::StoreUnavailable,
         };
         Self { reason, message: failure.message }
     }
@@ -134,6 +128,6 @@ impl From<Failure> for Problem {
 
 impl From<Rejection> for Problem {
     fn from(Rejection { kind, message }: Rejection) -> Self {
-        Self { reason: kind.reason(), message }
+        Self { reason: BackupReason::Rejected(kind), message }
     }
 }

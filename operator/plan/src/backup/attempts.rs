@@ -5,7 +5,7 @@ use std::time::Duration;
 use basalt_calls::{JobState, Outcome, Progress};
 use basalt_model::NodeName;
 
-use super::{Action, Problem, Reply};
+use super::{Action, BackupReason, Problem, Reply};
 use crate::Definition;
 
 /// Pause between two polls of a job, and before a mutation that the view does not show is repeated.
@@ -123,7 +123,7 @@ impl Attempts {
         }
     }
 
-    pub(super) fn has(&self, reason: &str) -> bool {
+    pub(super) fn has(&self, reason: BackupReason) -> bool {
         self.problem.as_ref().is_some_and(|problem| problem.reason == reason)
     }
 
@@ -146,7 +146,7 @@ impl Attempts {
         match result {
             Ok(Reply::Job(state)) => self.follow(*state, now),
             Ok(Reply::Definition(Definition::Unknown { message })) => {
-                Some(self.fail(Problem::new("DefinitionUnknown", message), now))
+                Some(self.fail(Problem::new(BackupReason::DefinitionUnknown, message), now))
             }
             Ok(reply) => {
                 if matches!(reply, Reply::Done) {
@@ -162,7 +162,7 @@ impl Attempts {
     }
 
     fn follow(&mut self, state: JobState, now: Duration) -> Option<Answer> {
-        self.problem.take_if(|problem| problem.reason == Problem::NO_MOVER);
+        self.problem.take_if(|problem| problem.reason == BackupReason::MoverUnreachable);
         if let Turn::Held { queued } = &mut self.turn {
             *queued = if state == JobState::Queued { queued.saturating_add(1) } else { 0 };
         }
@@ -190,12 +190,16 @@ impl Attempts {
 
     /// Backs off. Unless the task may still run, the next attempt is on another node.
     pub(super) fn fail(&mut self, problem: Problem, now: Duration) -> Answer {
-        let most = if problem.reason == Problem::DAMAGED { DAMAGED_SECONDS_MAX } else { RETRY_SECONDS_MAX };
+        let most = if problem.reason == BackupReason::BackupDamaged {
+            DAMAGED_SECONDS_MAX
+        } else {
+            RETRY_SECONDS_MAX
+        };
         let delay = Duration::from_secs(2_u64.saturating_pow(self.failures).min(most));
         self.due = now + delay + delay * u32::from(self.spread) / 1024;
         self.failures = self.failures.saturating_add(1);
         self.problem = Some(problem.clone());
-        if problem.reason == Problem::NO_MOVER {
+        if problem.reason == BackupReason::MoverUnreachable {
             self.stalled_since = self.due;
             if !self.failures.is_multiple_of(SILENCES_MAX) {
                 return Answer::Silent(problem);

@@ -11,7 +11,7 @@ use basalt_crds::{Backup, BackupTarget};
 use super::backups::{id_of, needs_plan, readiness, was_complete};
 use super::targets::{is_ready, run};
 use super::verification::has_damage;
-use super::{Action, Answer, Attempts, Job, Pass, Problem, State, is_deleted, name, uid};
+use super::{Action, Answer, Attempts, BackupReason, Job, Pass, Problem, State, is_deleted, name, uid};
 
 /// Pause after a Backup whose status was right. After a wrong status, the next lookup follows at once.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(20);
@@ -98,24 +98,26 @@ impl Pass<'_> {
         let is_plain = status.conditions.iter().any(|it| it.reason == "Ready");
         let (phase, state) = match found {
             Ok(info) => (BackupPhase::Ready, readiness(&status, Some(info.as_ref()))),
-            Err(problem) if problem.reason == Problem::NOT_FOUND => {
+            Err(problem) if problem.reason == BackupReason::BackupNotFound => {
                 let message = "its target no longer has it: check the target's URL and endpoint, put the store's \
                     objects back, or delete this Backup";
-                (BackupPhase::Failed, Problem::new(Problem::NOT_FOUND, message))
+                (BackupPhase::Failed, Problem::new(BackupReason::BackupNotFound, message))
             }
-            Err(problem) if problem.reason == Problem::DAMAGED => (BackupPhase::Failed, problem.clone()),
-            Err(problem) if problem.reason == Problem::NO_KEY && is_plain => {
+            Err(problem) if problem.reason == BackupReason::BackupDamaged => {
+                (BackupPhase::Failed, problem.clone())
+            }
+            Err(problem) if problem.reason == BackupReason::BackupKeyNeeded && is_plain => {
                 let message = "it is complete, but cannot be restored until the Secret of its target's \
                     spec.keySecret has the backup key of that time";
-                (BackupPhase::Ready, Problem::new("Ready", message))
+                (BackupPhase::Ready, Problem::new(BackupReason::Ready, message))
             }
             Err(_) if !is_ready(target) && is_plain => {
                 let message = "it was complete, but may be gone: its BackupTarget cannot be read";
-                (BackupPhase::Ready, Problem::new("Ready", message))
+                (BackupPhase::Ready, Problem::new(BackupReason::Ready, message))
             }
             Err(_) => return None,
         };
-        let said = status.conditions.iter().find(|it| it.reason == state.reason);
+        let said = status.conditions.iter().find(|it| it.reason == state.reason.as_str());
         let is_known = said.is_some_and(|it| it.reason != "Ready" || it.message == state.message);
         if is_known { None } else { self.report(backup, status, phase, state) }
     }

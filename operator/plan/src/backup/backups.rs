@@ -13,8 +13,8 @@ use super::deletion::Deletion;
 use super::targets::{check_key, run};
 use super::verification::VERIFIED;
 use super::{
-    Action, Answer, Attempts, Change, Job, ORIGIN_ANNOTATION, Object, Pass, Problem, Reply, State,
-    internal_owner, is_deleted, is_lost, name, time, uid, why_expended,
+    Action, Answer, Attempts, BackupReason, Change, Job, ORIGIN_ANNOTATION, Object, Pass, Problem, Reply,
+    State, internal_owner, is_deleted, is_lost, name, time, uid, why_expended,
 };
 use crate::draft::READY;
 use crate::events;
@@ -104,21 +104,23 @@ impl<'a> Pass<'a> {
             (Ok(Stage::Lost), _) => {
                 let message =
                     "its snapshot or volume was lost before the data was sent: create another Backup";
-                (BackupPhase::Failed, Problem::new("SnapshotLost", message), None)
+                (BackupPhase::Failed, Problem::new(BackupReason::SnapshotLost, message), None)
             }
             (Ok(Stage::Failed(problem)), _) => (BackupPhase::Failed, problem, None),
             (Ok(Stage::Preparing(_, action) | Stage::Sending(action)), Some(problem)) => {
                 (BackupPhase::Pending, problem, Some(action))
             }
             (Ok(Stage::Preparing(step, action)), None) => {
-                (BackupPhase::Pending, Problem::new("Creating", step), Some(action))
+                (BackupPhase::Pending, Problem::new(BackupReason::Creating, step), Some(action))
             }
             (Ok(Stage::Sending(action)), None) if attempts.is_parked() => {
                 (BackupPhase::Pending, queued(), Some(action))
             }
-            (Ok(Stage::Sending(action)), None) => {
-                (BackupPhase::Running, Problem::new("Sending", "its data is being sent"), Some(action))
-            }
+            (Ok(Stage::Sending(action)), None) => (
+                BackupPhase::Running,
+                Problem::new(BackupReason::Sending, "its data is being sent"),
+                Some(action),
+            ),
             (Err(problem), _) => (BackupPhase::Pending, problem, None),
         };
         self.report(backup, status, phase, state).or(action)
@@ -149,7 +151,7 @@ impl<'a> Pass<'a> {
         let observed_generation = backup.metadata.generation;
         let mut conditions =
             Conditions::new(&status.conditions, observed_generation.unwrap_or_default(), self.view.now);
-        conditions.set(READY, (phase == BackupPhase::Ready).into(), state.reason, state.message);
+        conditions.set(READY, (phase == BackupPhase::Ready).into(), state.reason.as_str(), state.message);
         conditions.keep(VERIFIED);
         if status.snapshot_id.is_some() {
             crate::quiesce::show(&mut conditions, &backup.metadata);
@@ -168,7 +170,7 @@ impl<'a> Pass<'a> {
                 let object = self.view.objects.iter().find(|object| name(&object.metadata) == wanted);
                 if object.and_then(|object| object.spec.restore.as_ref()).is_some_and(|it| it.standby) {
                     let message = format!("{wanted} is a standby: promote it, or back up its original");
-                    return Err(Problem::new("SourceNotFound", message));
+                    return Err(Problem::new(BackupReason::SourceNotFound, message));
                 }
                 let id = object.and_then(|object| object.status.as_ref()?.volume_id.as_ref()?.parse().ok());
                 id.and_then(|id| self.volume_of(id)).map(Volume::history)
@@ -184,7 +186,7 @@ impl<'a> Pass<'a> {
             let message = format!(
                 "{source} does not exist yet: `kubectl get bv,bsnap` lists the Volumes and Snapshots"
             );
-            Problem::new("SourceNotFound", message)
+            Problem::new(BackupReason::SourceNotFound, message)
         })
     }
 
@@ -199,12 +201,14 @@ impl<'a> Pass<'a> {
         match (status.phase, upload.published()) {
             (Some(BackupPhase::Ready), _) => return Ok(Stage::Complete),
             (Some(BackupPhase::Failed), _) => {
-                let said = [Problem::EXPENDED, Problem::NOT_FOUND, Problem::DAMAGED].into_iter().find_map(
-                    |reason| {
-                        let ready = status.conditions.iter().find(|ready| ready.reason == reason)?;
-                        Some(Problem::new(reason, &ready.message))
-                    },
-                );
+                let said =
+                    [BackupReason::Expended, BackupReason::BackupNotFound, BackupReason::BackupDamaged]
+                        .into_iter()
+                        .find_map(|reason| {
+                            let ready =
+                                status.conditions.iter().find(|ready| ready.reason == reason.as_str())?;
+                            Some(Problem::new(reason, &ready.message))
+                        });
                 return Ok(said.map_or(Stage::Lost, Stage::Failed));
             }
             (_, Some(info)) => {
@@ -216,7 +220,7 @@ impl<'a> Pass<'a> {
         if is_own(backup, id) {
             if let Some(why) = self.snapshot_of(backup, id).and_then(why_expended) {
                 let message = format!("{why}: make room there, and create another Backup");
-                return Ok(Stage::Failed(Problem::new(Problem::EXPENDED, message)));
+                return Ok(Stage::Failed(Problem::new(BackupReason::Expended, message)));
             }
             // The name may have passed to another volume since the id was made.
             let is_right = |snapshot| status.snapshot_id.is_some() || self.history_of(snapshot) == id.history;
@@ -227,7 +231,9 @@ impl<'a> Pass<'a> {
                 None if status.snapshot_id.is_none() && backup.spec.volume.is_some() => {
                     return self.take_snapshot(backup, id);
                 }
-                _ if status.node.is_none() || attempts.has(Problem::NOT_FOUND) => return Ok(Stage::Lost),
+                _ if status.node.is_none() || attempts.has(BackupReason::BackupNotFound) => {
+                    return Ok(Stage::Lost);
+                }
                 // The job may have ended before the snapshot was lost.
                 _ => (),
             }
@@ -243,7 +249,8 @@ impl<'a> Pass<'a> {
             return Ok(Stage::Lost);
         };
         check_key(self.writable(&backup.spec.target)?, volume.key.is_some())?;
-        let name = SnapshotName::new(snapshot_name(id)).map_err(|error| Problem::new("Invalid", error))?;
+        let name = SnapshotName::new(snapshot_name(id))
+            .map_err(|error| Problem::new(BackupReason::Invalid, error))?;
         let create = Mutation::CreateSnapshot {
             name,
             uid: internal_owner(),
@@ -267,7 +274,8 @@ impl<'a> Pass<'a> {
         status.encrypted = snapshot.key.is_some();
         // A replicated snapshot is committed before the first of its nodes has reported it.
         let taken = snapshot.taken_at.filter(|_| snapshot.state != VolumeState::Creating);
-        let taken = taken.ok_or_else(|| Problem::new("Creating", "its snapshot is being taken"))?;
+        let taken =
+            taken.ok_or_else(|| Problem::new(BackupReason::Creating, "its snapshot is being taken"))?;
         let taken_at_ms = self.date(backup, id.history, taken.0);
         (status.taken_at, status.size) = (time(taken_at_ms), Some(format_bytes(snapshot.size.0)));
         let target = self.writable(&backup.spec.target)?;
@@ -370,7 +378,7 @@ pub fn was_complete(status: &BackupStatus) -> bool {
 }
 
 fn queued() -> Problem {
-    Problem::new("Queued", "it waits for other backups of its volume or its node")
+    Problem::new(BackupReason::Queued, "it waits for other backups of its volume or its node")
 }
 
 /// Returns the id of the backup that an object stands for, once it has one.
@@ -428,8 +436,8 @@ pub(super) fn readiness(status: &BackupStatus, info: Option<&BackupInfo>) -> Pro
     });
     let said = status.conditions.iter().find(|ready| ready.reason == READY_WITH_HOLES);
     match found.or_else(|| said.map(|ready| ready.message.clone())) {
-        Some(message) => Problem::new(READY_WITH_HOLES, message),
-        None => Problem::new("Ready", "volumes can be restored from it"),
+        Some(message) => Problem::new(BackupReason::ReadyWithHoles, message),
+        None => Problem::new(BackupReason::Ready, "volumes can be restored from it"),
     }
 }
 

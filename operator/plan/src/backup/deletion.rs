@@ -12,7 +12,7 @@ use serde_json::json;
 use super::backups::{id_of, is_own, job_name, other_finalizers, was_complete};
 use super::restores::needed_backup;
 use super::targets::run;
-use super::{Action, Answer, Attempts, Change, Object, Pass, Problem, Reply, is_deleted, name};
+use super::{Action, Answer, Attempts, BackupReason, Change, Object, Pass, Problem, Reply, is_deleted, name};
 use crate::definition::Cause;
 use crate::object::Facts;
 use crate::{Definition, Event, EventKind};
@@ -41,9 +41,10 @@ impl Deletion {
         *self = match (answer, self.definition().cloned()) {
             (Answer::Reply(Reply::Definition(definition)), _) => Self::Checked(definition),
             (Answer::Finished(Outcome::Deleted), _) => Self::Deleted,
-            (Answer::Finished(_) | Answer::Failed(Problem { reason: Problem::DAMAGED, .. }), Some(read)) => {
-                Self::Found(read)
-            }
+            (
+                Answer::Finished(_) | Answer::Failed(Problem { reason: BackupReason::BackupDamaged, .. }),
+                Some(read),
+            ) => Self::Found(read),
             _ => return,
         };
     }
@@ -79,7 +80,7 @@ impl<'a> Pass<'a> {
             ));
         }
         let is_unconfirmed = needs_lookup(&status);
-        if is_unconfirmed && attempts.has(Problem::NOT_FOUND) {
+        if is_unconfirmed && attempts.has(BackupReason::BackupNotFound) {
             let note =
                 format!("its target does not have backup {id}: if the store has moved, the data stays there");
             let event = Event { kind: EventKind::Warning, reason: "BackupNotDeleted".to_owned(), note };
@@ -93,7 +94,7 @@ impl<'a> Pass<'a> {
         } else if is_unconfirmed {
             self.remove(backup, id, Task::Describe { id }, attempts)
         } else {
-            let is_full = attempts.has(Problem::NO_SPACE);
+            let is_full = attempts.has(BackupReason::NoSpaceLeft);
             let others =
                 if is_full { self.other_deletions(backup, id, named, deletion) } else { BTreeSet::new() };
             let others = others.iter().map(|other| other.backup).collect();
@@ -101,10 +102,10 @@ impl<'a> Pass<'a> {
         };
         let state = match action.as_ref().err().or(attempts.problem.as_ref()) {
             Some(Problem { reason, message }) => Problem::new(
-                reason,
+                *reason,
                 format!("{message}. To delete only the object, set spec.reclaimPolicy: Retain"),
             ),
-            None => Problem::new("Deleting", "its data is being deleted"),
+            None => Problem::new(BackupReason::Deleting, "its data is being deleted"),
         };
         status.failures = attempts.failures;
         self.report(backup, status, BackupPhase::Deleting, state).or(action.ok())
@@ -158,7 +159,7 @@ impl<'a> Pass<'a> {
     ) -> Result<Action, Problem> {
         if let Some(volume) = self.view.objects.iter().find(|volume| needed_backup(volume) == Some(id)) {
             let message = format!("Volume {} is being restored from it", name(&volume.metadata));
-            return Err(Problem::new("BackupInUse", message));
+            return Err(Problem::new(BackupReason::BackupInUse, message));
         }
         let node = self.any_node(attempts)?;
         self.take_turn(backup, id.history, &node, attempts)?;

@@ -12,6 +12,7 @@ mod cleanup;
 mod deletion;
 mod job;
 mod origin;
+mod reason;
 mod restore_state;
 mod restores;
 mod stores;
@@ -36,6 +37,7 @@ use self::attempts::{Answer, Attempts};
 pub use self::backups::was_complete;
 pub use self::deletion::needs_lookup;
 use self::job::{Job, State};
+use self::reason::BackupReason;
 pub(crate) use self::restores::{missed_restore, restored_spec, wait_reason};
 pub use self::stores::{BackupKeys, WEB_IDENTITY_ACCOUNT, audience, store_config, token_request};
 pub use self::verification::VERIFIED;
@@ -52,7 +54,7 @@ pub const CONSENT_ANNOTATION: &str = "basalt.storage/accept-older-data";
 /// Annotation of a Volume or Backup. Each new value ends the back-off of its failed work.
 pub const RETRY_ANNOTATION: &str = "basalt.storage/retry";
 /// Reason of a promotion that waits for a newer backup, or for consent.
-pub const NEWER_BACKUP_UNAVAILABLE: &str = "NewerBackupUnavailable";
+pub const NEWER_BACKUP_UNAVAILABLE: &str = BackupReason::NewerBackupUnavailable.as_str();
 
 /// Maximum number of actions in flight; further ones wait for a later plan.
 const ACTIONS_MAX: usize = 64;

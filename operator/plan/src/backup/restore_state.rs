@@ -7,7 +7,7 @@ use basalt_calls::{BackupId, BackupInfo, Outcome, Task};
 use basalt_crds::restore::RestorePhase;
 use basalt_model::{KeyId, VolumeId};
 
-use super::{Answer, Attempts, Problem, Reply};
+use super::{Answer, Attempts, BackupReason, Problem, Reply};
 
 /// State of a restore, beyond its status.
 #[derive(Default)]
@@ -84,7 +84,8 @@ impl RestoreState {
                 if let Some(newest) = page.backups.into_iter().next() {
                     self.search = Search::Listed(Box::new(newest));
                 } else {
-                    let problem = Problem::new(Problem::NOT_FOUND, "the store has no backup of that volume");
+                    let problem =
+                        Problem::new(BackupReason::BackupNotFound, "the store has no backup of that volume");
                     self.refuse(problem, attempts, now);
                 }
             }
@@ -103,13 +104,13 @@ impl RestoreState {
 
     fn fail(&mut self, Problem { reason, message }: Problem) {
         self.supplied = None;
-        if [Problem::NOT_FOUND, Problem::DAMAGED].contains(&reason) {
+        if [BackupReason::BackupNotFound, BackupReason::BackupDamaged].contains(&reason) {
             self.search = Search::Doubted;
         }
         if let Fill::Running { import, backup } = self.fill {
             match reason {
-                Problem::NOT_FOUND => self.fill = Fill::Orphaned(import),
-                Problem::DAMAGED => self.fill = Fill::Damaged { backup, message },
+                BackupReason::BackupNotFound => self.fill = Fill::Orphaned(import),
+                BackupReason::BackupDamaged => self.fill = Fill::Damaged { backup, message },
                 _ => (),
             }
         }
@@ -149,17 +150,17 @@ mod tests {
         let lookup = Task::List { history: None, page: None };
         state.begin(&fill(import));
         state.begin(&lookup);
-        state.fail(Problem::new(Problem::NOT_FOUND, "gone"));
+        state.fail(Problem::new(BackupReason::BackupNotFound, "gone"));
         assert!(matches!((&state.search, &state.fill), (Search::Doubted, Fill::Idle)));
 
         state.begin(&fill(import));
-        state.fail(Problem::new(Problem::NOT_FOUND, "gone"));
+        state.fail(Problem::new(BackupReason::BackupNotFound, "gone"));
         state.begin(&lookup);
-        state.fail(Problem::new(Problem::DAMAGED, "bad index"));
+        state.fail(Problem::new(BackupReason::BackupDamaged, "bad index"));
         assert!(matches!(state.fill, Fill::Orphaned(orphan) if orphan == import));
 
         state.begin(&fill(import));
-        state.fail(Problem::new(Problem::DAMAGED, "bad pack"));
+        state.fail(Problem::new(BackupReason::BackupDamaged, "bad pack"));
         assert_eq!(state.fill.take_damage().unwrap().1, "bad pack");
         assert!(state.fill.take_damage().is_none());
     }

@@ -21,8 +21,8 @@ use super::origin::stored_order;
 use super::restore_state::{Fill, Filled, RestoreState, Search};
 use super::targets::{check_key, run};
 use super::{
-    Action, Attempts, CONSENT_ANNOTATION, Change, Job, NEWER_BACKUP_UNAVAILABLE, Object, Pass, Problem,
-    State, annotation, internal_owner, is_deleted, is_lost, name, time, uid,
+    Action, Attempts, BackupReason, CONSENT_ANNOTATION, Change, Job, NEWER_BACKUP_UNAVAILABLE, Object, Pass,
+    Problem, State, annotation, internal_owner, is_deleted, is_lost, name, time, uid,
 };
 use crate::claim_record::SavedSettings;
 use crate::condition_reason::ConditionReason;
@@ -227,7 +227,10 @@ impl<'a> Fetch<'a> {
             return Ok(None);
         }
         match import {
-            None => self.create(&name, &info, held).map(Some).map_err(|error| Problem::new("Invalid", error)),
+            None => self
+                .create(&name, &info, held)
+                .map(Some)
+                .map_err(|error| Problem::new(BackupReason::Invalid, error)),
             Some(import) if import.is_usable() => {
                 let status = &mut self.status;
                 (status.backup_id, status.snapshot) = (status.fetching.take(), Some(name));
@@ -319,8 +322,8 @@ impl<'a> Fetch<'a> {
             Some(id) => Task::Describe { id },
             None => {
                 let history = asked.split('.').next().and_then(|history| history.parse().ok());
-                let history =
-                    history.ok_or_else(|| Problem::new("Invalid", "spec.restore.backupId is no id"))?;
+                let history = history
+                    .ok_or_else(|| Problem::new(BackupReason::Invalid, "spec.restore.backupId is no id"))?;
                 Task::List { history: Some(history), page: None }
             }
         };
@@ -348,7 +351,8 @@ impl<'a> Fetch<'a> {
     /// Goes on after the store had nothing newer than the complete import.
     fn rest(&mut self, was_listed: bool) {
         if was_listed && let Some(newer) = self.awaited_backup() {
-            let problem = Problem::new(Problem::NOT_FOUND, format!("the store lacks Backup {newer}"));
+            let problem =
+                Problem::new(BackupReason::BackupNotFound, format!("the store lacks Backup {newer}"));
             return self.state.refuse(problem, self.attempts, self.now);
         }
         self.attempts.succeed(self.now);
@@ -384,7 +388,7 @@ impl<'a> Fetch<'a> {
         } else {
             return check_key(self.pass.target(&self.spec.target)?, is_encrypted);
         };
-        Err(Problem::new("BackupMismatch", message))
+        Err(Problem::new(BackupReason::BackupMismatch, message))
     }
 
     fn create(
@@ -432,7 +436,7 @@ impl<'a> Fetch<'a> {
     /// newer backup, so the promotion needs consent. Without consent, `shown` becomes the request for it.
     fn end_catch_up(&mut self, shown: &mut Option<Problem>) -> Option<Event> {
         let problem = shown.as_ref();
-        if problem.is_some_and(|problem| problem.reason == Problem::NO_MOVER)
+        if problem.is_some_and(|problem| problem.reason == BackupReason::MoverUnreachable)
             && self.attempts.problem.is_none()
         {
             // No node has asked the store yet.
@@ -455,7 +459,7 @@ impl<'a> Fetch<'a> {
                     "the newest backup cannot be fetched: {why}. Repair that, or go on with {data}: `kubectl \
                      basalt backup promote {volume} --accept-older-data`"
                 );
-                *shown = Some(Problem::new(NEWER_BACKUP_UNAVAILABLE, message));
+                *shown = Some(Problem::new(BackupReason::NewerBackupUnavailable, message));
             }
             return None;
         }
@@ -484,18 +488,24 @@ impl<'a> Fetch<'a> {
                 self.status.fetching = None;
                 // The message of a promotion without its catch-up stays.
                 let said = (self.status.reason == "Restored").then(|| self.status.message.clone());
-                Problem::new("Restored", said.unwrap_or_else(|| format!("the volume begins with {data}")))
+                Problem::new(
+                    BackupReason::Restored,
+                    said.unwrap_or_else(|| format!("the volume begins with {data}")),
+                )
             }
             (_, Some(problem)) => problem,
-            (RestorePhase::Restoring, None) => Problem::new("Restoring", "the backup is being fetched"),
+            (RestorePhase::Restoring, None) => {
+                Problem::new(BackupReason::Restoring, "the backup is being fetched")
+            }
             (RestorePhase::Promoting, None) => {
-                Problem::new("Promoting", "the newest backup is being fetched")
+                Problem::new(BackupReason::Promoting, "the newest backup is being fetched")
             }
-            (RestorePhase::Standby, None) => {
-                Problem::new("Standby", format!("it has {data}; spec.restore.standby: false promotes it"))
-            }
+            (RestorePhase::Standby, None) => Problem::new(
+                BackupReason::Standby,
+                format!("it has {data}; spec.restore.standby: false promotes it"),
+            ),
         };
-        (self.status.reason, self.status.message) = (reason.to_owned(), message);
+        (self.status.reason, self.status.message) = (reason.as_str().to_owned(), message);
         self.status.progress =
             self.status.fetching.as_ref().and(self.attempts.percent().or(self.status.progress));
     }

@@ -150,7 +150,7 @@ mod tests {
         assert!(rotated.for_task(&backup(Some(&old)), level).is_err(), "it would need two keys");
         assert_eq!(rotated.for_task(&backup(None), FeatureLevel::RELEASE_0_3), Ok(rotated.for_reading()));
         for broken in [keys(&[("old", &[1; 32])]), keys(&[("key", b"password"), ("old", &[1; 32])])] {
-            assert_eq!(broken.for_task(&backup(None), level).unwrap_err().reason, Problem::NO_KEY);
+            assert_eq!(broken.for_task(&backup(None), level).unwrap_err().reason.as_str(), "BackupKeyNeeded");
             let read = broken.for_task(&Task::List { history: None, page: None }, level);
             assert_eq!(read, Ok(Keyring::opening([old.clone()])));
         }

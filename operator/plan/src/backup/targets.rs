@@ -9,7 +9,9 @@ use basalt_model::{FeatureLevel, NodeName};
 use serde_json::json;
 
 use super::verification::mention_round;
-use super::{Action, Answer, Attempts, Change, Job, Object, Pass, Problem, State, Work, name, uid};
+use super::{
+    Action, Answer, Attempts, BackupReason, Change, Job, Object, Pass, Problem, State, Work, name, uid,
+};
 use crate::draft::READY;
 use crate::events;
 
@@ -41,7 +43,9 @@ impl Probe {
                 *self = Self::Passed { folder_id, write_due };
             }
             // After a failure, the same URL may lead to another store.
-            Answer::Failed(problem) if problem.reason != Problem::NO_MOVER => *self = Self::Writing,
+            Answer::Failed(problem) if problem.reason != BackupReason::MoverUnreachable => {
+                *self = Self::Writing;
+            }
             _ => (),
         }
     }
@@ -83,7 +87,7 @@ impl<'a> Pass<'a> {
             };
             conditions.set(READY, Status::True, "Reachable", message);
         } else if let Some(problem) = node.as_ref().err().or(attempts.problem.as_ref()) {
-            conditions.set(READY, Status::False, problem.reason, problem.message.clone());
+            conditions.set(READY, Status::False, problem.reason.as_str(), problem.message.clone());
         } else if old.observed_generation == generation {
             conditions.keep(READY);
         } else {
@@ -117,14 +121,17 @@ impl<'a> Pass<'a> {
     pub(super) fn target(&self, wanted: &str) -> Result<&'a Arc<BackupTarget>, Problem> {
         let found = self.view.targets.iter().find(|target| name(&target.metadata) == wanted);
         found.ok_or_else(|| {
-            Problem::new("TargetNotFound", format!("there is no BackupTarget {wanted}: create it"))
+            Problem::new(
+                BackupReason::TargetNotFound,
+                format!("there is no BackupTarget {wanted}: create it"),
+            )
         })
     }
 
     pub(super) fn writable(&self, wanted: &str) -> Result<&'a Arc<BackupTarget>, Problem> {
         Some(self.target(wanted)?).filter(|target| !target.spec.read_only).ok_or_else(|| {
             Problem::new(
-                "TargetReadOnly",
+                BackupReason::TargetReadOnly,
                 format!("BackupTarget {wanted} has spec.readOnly: choose another one"),
             )
         })
@@ -145,7 +152,7 @@ pub(super) fn run(
             Some(ready) if ready.status == Status::False.as_str() => {
                 return Err(Problem::invalid_target(&ready.message));
             }
-            _ => return Err(Problem::new("Pending", "the target is being probed")),
+            _ => return Err(Problem::new(BackupReason::Pending, "the target is being probed")),
         }
     }
     Ok(Action::Run(Box::new(Work { node, name: job, target: Arc::clone(target), task })))

@@ -16,8 +16,8 @@ use super::backups::{id_of, was_complete};
 use super::restore_state::Fill;
 use super::targets::{is_ready, run};
 use super::{
-    Action, Answer, Attempts, Change, Job, Object, Pass, Problem, State, annotate, annotation, is_deleted,
-    name, uid,
+    Action, Answer, Attempts, BackupReason, Change, Job, Object, Pass, Problem, State, annotate, annotation,
+    is_deleted, name, uid,
 };
 use crate::draft::READY;
 use crate::{events, release_0_3};
@@ -158,7 +158,7 @@ impl<'a> Pass<'a> {
         state: &Verification,
         attempts: &mut Attempts,
     ) -> Option<Action> {
-        if attempts.has(Problem::NO_MOVER) || !is_ready(target) {
+        if attempts.has(BackupReason::MoverUnreachable) || !is_ready(target) {
             // An outage of the store or the node is no reason to give a history up.
             attempts.failures = attempts.failures.min(FAILURES_MAX - 1);
         }
@@ -185,7 +185,9 @@ impl<'a> Pass<'a> {
                 }
                 Ok(verdict) => match verdict.of(id.backup)? {
                     Ok(()) => self.judge(backup, Status::True, "Intact", &intact),
-                    Err(damage) => self.judge(backup, Status::False, Problem::DAMAGED, damage),
+                    Err(damage) => {
+                        self.judge(backup, Status::False, BackupReason::BackupDamaged.as_str(), damage)
+                    }
                 },
                 Err(_) if backup.status.as_ref().is_some_and(has_damage) => None,
                 Err(problem) => self.judge(backup, Status::Unknown, "VerificationFailed", &problem.message),
@@ -203,7 +205,12 @@ impl<'a> Pass<'a> {
         let backup = self
             .complete_backups(target)
             .find(|it| id_of(it) == Some(id) && !it.status.as_ref().is_some_and(has_damage))?;
-        self.judge(backup, Status::False, Problem::DAMAGED, &format!("a restore has failed: {damage}"))
+        self.judge(
+            backup,
+            Status::False,
+            BackupReason::BackupDamaged.as_str(),
+            &format!("a restore has failed: {damage}"),
+        )
     }
 
     /// Returns the write of a result, unless the Backup has it. The audit makes a repaired backup ready
