@@ -121,7 +121,9 @@ pub fn root_cause(error: &dyn Error) -> String {
     for_people(cause.to_string())
 }
 
-/// Prefixes of the errors that the HTTP/2 libraries give for bytes of another protocol.
+/// Prefixes of the errors that the HTTP/2 libraries give for bytes of another protocol (hyper 1,
+/// `Kind::Http2`; tonic 0.14, `Status::from_h2_error`; h2 0.4, `Display` of `Error`). They choose only the
+/// advice.
 const NOT_HTTP2: [&str; 3] = ["http2 error", "h2 protocol error", "connection error detected"];
 
 fn for_people(words: String) -> String {

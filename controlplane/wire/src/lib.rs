@@ -173,7 +173,7 @@ pub fn decode_problem(problem: api::Problem) -> Problem {
 }
 
 /// Rewords the error for a TLS peer that has gone, which links to a manual for programmers (rustls 0.23,
-/// `UNEXPECTED_EOF_MESSAGE`). Other messages are returned unchanged.
+/// `UNEXPECTED_EOF_MESSAGE`). Other messages are returned unchanged. The result is only shown to people.
 pub fn reword_disconnect(message: String) -> String {
     if message.starts_with("peer closed connection without sending TLS close_notify") {
         return "the peer closed the connection".to_owned();

@@ -173,7 +173,8 @@ impl From<reqwest::Error> for RequestError {
             }),
             _ if !error.is_connect() => Self::Broken(cause),
             Some(_) => Self::Handshake(cause),
-            // The type is private (hyper-util 0.1, `TunnelError`).
+            // The type is private (hyper-util 0.1, `TunnelError`). Its text chooses only the advice, as both
+            // failures are of one kind.
             None if causes(&error).any(|it| it.to_string().starts_with("tunnel error")) => {
                 Self::Tunnel(cause)
             }

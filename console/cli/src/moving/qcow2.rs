@@ -55,6 +55,7 @@ fn first_inconsistency(path: &Path) -> anyhow::Result<Option<String>> {
     let mut first = None;
     for line in child.stderr.take().into_iter().flat_map(|pipe| BufReader::new(pipe).split(b'\n')) {
         let line = String::from_utf8_lossy(&line?).into_owned();
+        // The prefix only ends the check early. Without it, the exit status below gives the same verdict.
         if line.starts_with("ERROR") {
             child.kill()?;
             child.wait()?;

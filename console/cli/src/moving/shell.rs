@@ -65,6 +65,7 @@ impl Shell {
                 Ok(Outcome { output: ended.stdout, difference: Some(said) })
             }
             (Some(137), _) => bail!("the worker was deleted, or needs more --memory"),
+            // The worker's tools give ENOSPC only as the text of strerror(3). It chooses only the advice.
             _ if said.contains("No space left") => {
                 bail!("the target is full, so it needs more room or a larger --size: {said}")
             }

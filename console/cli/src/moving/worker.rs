@@ -24,6 +24,9 @@ pub(super) const STAGING: &str = "/claims/staging";
 pub(super) const SOURCE: &str = "/claims/source";
 /// Time between two checks that the worker still runs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Reasons of a container that waits because it lacks its image (Kubernetes, `pkg/kubelet/images/types.go`).
+const IMAGE_FAILURES: [&str; 5] =
+    ["ErrImageNeverPull", "ErrImagePull", "ImageInspectError", "ImagePullBackOff", "InvalidImageName"];
 /// Capabilities with which rsync reads all files, and sets their owners, modes and attributes.
 const FOR_FILES: [&str; 6] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP"];
 
@@ -66,6 +69,8 @@ impl<'a> Worker<'a> {
     /// Asks whether Kubernetes would admit the pod.
     pub(super) async fn check(&self) -> anyhow::Result<()> {
         let admitted = self.cluster.objects(Kind::Pod).create(&self.manifest, true).await;
+        // Each admission plugin refuses with 403 `Forbidden`, and only the message names it (`admission` in
+        // k8s.io/pod-security-admission). The name chooses only the advice.
         admitted.map(drop).map_err(|error| match error.to_string() {
             why if why.contains("PodSecurity") => anyhow!(
                 "{}; the worker needs the level baseline, and privileged with --direct, or for files without \
@@ -86,11 +91,13 @@ impl<'a> Worker<'a> {
             ensure!(is_live(&pod) && status["phase"] != "Failed", "pod {name} has failed, or was deleted");
             let waiting = &status["containerStatuses"][0]["state"]["waiting"];
             ensure!(
-                !text(&waiting["reason"]).contains("Image"),
+                !IMAGE_FAILURES.contains(&text(&waiting["reason"])),
                 "pod {name} lacks its image: {}; provide it, or give --image",
                 text(&waiting["message"])
             );
             let obstacle = self.obstacle(pod["spec"]["nodeName"].is_string()).await;
+            // The kubelet's event `FailedMount` names the volume only in its message. If that is worded
+            // otherwise, the wait ends at its timeout and shows the message.
             ensure!(
                 !obstacle.contains("volume \"plugin\""),
                 "--direct works only on the node itself: {obstacle}"

@@ -9,7 +9,8 @@
 //! `fs/ioctl.c` return those numbers, but need unsafe code, which this crate may not hold. So fsfreeze(8)
 //! makes the calls. It exits with 1 after any failure, and gives the number only as the text of strerror(3)
 //! at the end of its message (`main` in util-linux's `sys-utils/fsfreeze.c`). [`output_of`] sets `LC_ALL=C`,
-//! so that text is never translated.
+//! so that text is never translated. Any other text counts as a failure with an unknown outcome: the marker
+//! stays, and the sweeps go on thawing the device.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
