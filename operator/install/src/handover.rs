@@ -16,17 +16,12 @@ pub struct ReplicatedVolume {
     pub target: String,
     /// Nodes with an in-sync replica that is in service.
     pub in_sync: BTreeSet<String>,
+    /// Nodes of `in_sync` without which the other replicas do not suffice to serve hosts.
+    pub needed: BTreeSet<String>,
     /// Takeover, rebuild or change of the in-sync set that is in progress, as a noun phrase.
     pub in_progress: Option<String>,
     /// Reason why a rebuild is stuck, as a sentence.
     pub stuck: Option<String>,
-}
-
-impl ReplicatedVolume {
-    /// Returns true if the node holds the last in-sync replica.
-    pub(crate) fn depends_on(&self, node: &str) -> bool {
-        self.in_sync.iter().eq([node])
-    }
 }
 
 /// Returns the step that must come before the daemon of `node` stops; `None` if it may stop now. During the
@@ -52,7 +47,7 @@ pub(crate) fn before_stop(
             return Some(Step::Wait(format!("daemon/{node} waits for volume/{name}: {work}")));
         }
     }
-    if let Some(ReplicatedVolume { name, .. }) = here().find(|volume| volume.depends_on(node)) {
+    if let Some(ReplicatedVolume { name, .. }) = here().find(|volume| volume.needed.contains(node)) {
         return Some(Step::Pause(format!(
             "daemon/{node} cannot stop: it holds the last in-sync replica of volume/{name}; bring another replica back, or set \
              spec.replicas of that Volume to 1"

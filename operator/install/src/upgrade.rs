@@ -247,7 +247,7 @@ impl Situation<'_> {
     /// while the control plane does not answer.
     fn may_hold_last_replica(&self, unit: &Unit) -> bool {
         unit.storage_node.as_ref().is_some_and(|node| {
-            self.control.is_none() || self.replicated().iter().any(|volume| volume.depends_on(node))
+            self.control.is_none() || self.replicated().iter().any(|volume| volume.needed.contains(node))
         })
     }
 

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use basalt_crds::{DISCARD_TRASH_ANNOTATION, StorageNode};
 use basalt_model::{
-    Node, Placement, PoolHealth, PoolName, Refusal, Replication, Snapshot, TrashItem, Volume, VolumeId,
+    Need, Node, Placement, PoolHealth, PoolName, Refusal, Snapshot, TrashItem, Volume, VolumeId,
 };
 
 use crate::ObservedNode;
@@ -103,16 +103,16 @@ impl<'a> Removal<'a> {
         if !self.is_at_risk(item, trash) {
             return false;
         }
-        let replication = trash.volumes.get(&item.id).and_then(|volume| volume.replication.as_ref());
-        let mut in_sync = vec![&item.placement];
-        in_sync
-            .extend(replication.into_iter().flat_map(Replication::members).map(|member| &member.placement));
-        in_sync.iter().any(|at| self.takes(at)) && !in_sync.iter().any(|at| self.leaves_in_service(at, trash))
+        let Some(set) = trash.volumes.get(&item.id).map(Volume::replicas) else {
+            return self.takes(&item.placement);
+        };
+        set.members().any(|member| self.takes(member.placement))
+            && !set.suffices(Need::Keep, |at| self.leaves_in_service(at, trash))
     }
 
     /// Returns true if an entry can be restored, and its listed replica does not ensure that it survives.
     fn is_at_risk(&self, item: &TrashItem, trash: &ObservedTrash) -> bool {
-        !item.purging && !self.leaves_in_service(&item.placement, trash)
+        !item.purging && !Need::Keep.is_met_by(self.leaves_in_service(&item.placement, trash).into())
     }
 
     fn takes(&self, at: &Placement) -> bool {

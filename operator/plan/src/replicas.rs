@@ -3,7 +3,7 @@
 use basalt_crds::volume::{ReplicaState, ReplicaStatus};
 use basalt_crds::{Conditions, Status, VolumeStatus};
 use basalt_model::{
-    self as model, Node, PoolHealth, Problem, ProblemReason, Reason, ReplicaView, Volume, VolumeHealth,
+    self as model, Need, Node, PoolHealth, Problem, ProblemReason, Reason, ReplicaView, Volume, VolumeHealth,
     VolumeState,
 };
 
@@ -26,13 +26,14 @@ pub(crate) fn observe(present: &Volume, status: &mut VolumeStatus, conditions: &
         return;
     }
     let count = format!("{in_sync} of {wanted} replicas are in sync and in service");
+    let is_redundant = present.replicas().suffices(Need::Redundancy(wanted.into()), |_| true);
     match &present.state {
         VolumeState::Degraded { reason, message } => {
             let reason = camel_case(reason.as_str()).unwrap_or("ReplicaMissing");
             conditions.set(REDUNDANT, Status::False, reason, message);
         }
         _ if wanted == 1 => (),
-        _ if in_sync < wanted.into() => conditions.set(REDUNDANT, Status::False, "ReplicaMissing", count),
+        _ if !is_redundant => conditions.set(REDUNDANT, Status::False, "ReplicaMissing", count),
         _ => conditions.set(REDUNDANT, Status::True, "InSync", count),
     }
     let Some(set) = set else { return };

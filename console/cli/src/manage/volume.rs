@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail, ensure};
 use basalt_client::{Client, ClientError};
 use basalt_crds::{self as crds, format_bytes};
 use basalt_model::{
-    Attachment, AttachmentChange, Mutation, ReclaimPolicy, RunningTime, Volume, VolumeChange, VolumeId,
+    Attachment, AttachmentChange, Mutation, Need, ReclaimPolicy, RunningTime, Volume, VolumeChange, VolumeId,
     VolumeName, VolumeSpec, VolumeState,
 };
 use serde_json::{Value, json};
@@ -339,8 +339,8 @@ pub(super) fn unready(volume: &Volume, counts_replicas: bool) -> anyhow::Result<
     let is_short =
         volume.spec.replicas_rise && volume.replication.as_ref().is_some_and(|set| set.misplaced.is_some());
     let wanted = if is_short { wanted.min(volume.placements().count()) } else { wanted };
-    if counts_replicas && (in_sync != wanted || volume.placements().count() != wanted || paths.len() < wanted)
-    {
+    let is_redundant = volume.replicas().suffices(Need::Redundancy(wanted), |_| true);
+    if counts_replicas && (!is_redundant || volume.placements().count() != wanted || paths.len() < wanted) {
         let why = message.map_or_else(String::new, |message| format!(": {message}"));
         return Ok(Some(format!("{in_sync} replicas are in sync, and {wanted} are wanted{why}")));
     }

@@ -7,6 +7,7 @@ use basalt_crds::Volume;
 use basalt_crds::storage_cluster::ClusterPhase;
 use basalt_crds::volume::ReplicaState;
 use basalt_install::repair::Repair;
+use basalt_model::Need;
 use clap::Subcommand;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
@@ -269,8 +270,8 @@ async fn warn(site: &Site, node: &str) -> anyhow::Result<()> {
     let note = |volume: Volume| {
         let replicas = volume.status.iter().flat_map(|status| &status.replicas);
         let in_sync = replicas.filter(|it| matches!(it.state, ReplicaState::Online | ReplicaState::Leaving));
-        let holders: Vec<_> = in_sync.map(|replica| replica.node.as_str()).collect();
-        waiting.extend((holders == [node]).then(|| volume.name_any()));
+        let (here, others): (Vec<_>, Vec<_>) = in_sync.partition(|replica| replica.node == node);
+        waiting.extend((!here.is_empty() && !Need::Serve.is_met_by(others.len())).then(|| volume.name_any()));
     };
     site.kubernetes().visit(&site.global(), "volumes", ListParams::default(), note).await?;
     eprintln!("the daemon of {node} stops while the tool runs; replicas on other nodes take over");

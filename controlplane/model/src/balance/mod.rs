@@ -8,7 +8,7 @@ mod plan;
 
 pub use plan::{NodeTargets, PlanOptions, PoolFill, RebalancePlan};
 
-use crate::data::{Lifecycle, RebuildSide, Replica, Replication, Volume, VolumeState};
+use crate::data::{Lifecycle, Need, RebuildSide, Replica, Replication, Volume, VolumeState};
 use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
 use crate::nodes::{CommittedSpace, Demand, Placement, Selector};
 use crate::placement::{
@@ -270,7 +270,7 @@ impl State {
     pub(crate) fn move_bandwidth(&self, id: VolumeId) -> Option<Bytes> {
         self.policies.running_move(id)?;
         let (rebalance, volume) = (self.policies.rebalance()?, self.volumes().get(&id)?);
-        if volume.replication.as_ref()?.members().count() < volume.spec.replicas.into() {
+        if !volume.replication.as_ref()?.suffices(Need::Membership(volume.spec.replicas.into()), |_| true) {
             return None;
         }
         let with_snapshots = self.data.snapshots_of(id).any(|one| one.incomplete_copies().next().is_some());

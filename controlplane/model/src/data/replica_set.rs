@@ -122,7 +122,7 @@ impl<'a> ReplicaSet<'a> {
 
     /// Returns true if the data is given up. An only replica is, once the disks of its pool on `node` are
     /// declared lost.
-    pub(crate) fn is_lost(self, node: Option<&Node>) -> bool {
+    pub fn is_lost(self, node: Option<&Node>) -> bool {
         let is_abandoned = || node.is_some_and(|node| node.is_lost(&self.main.placement.pool));
         self.mirror.map_or_else(is_abandoned, Replication::is_lost)
     }

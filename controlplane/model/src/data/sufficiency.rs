@@ -1,7 +1,7 @@
 //! The one rule that says whether replicas suffice.
 //!
 //! A caller names its [`Need`], and the replicas that it counts on. No caller may assume that one in-sync
-//! replica is a whole copy: only [`suffices`] knows that.
+//! replica is a whole copy: only this module knows that.
 
 use super::ReplicaView;
 
@@ -18,16 +18,30 @@ pub enum Need {
     Spare(usize),
     /// The set has its full redundancy. The number is the count that the set should have.
     Redundancy(usize),
+    /// The in-sync set has this many replicas, whatever their health. A desired state may depend on this need
+    /// alone, because a change of health sends no new desired state.
+    Membership(usize),
+}
+
+impl Need {
+    /// Returns true if this many replicas, all in sync and in service, meet the need. A caller that has a
+    /// [`ReplicaSet`](crate::ReplicaSet) asks the set instead.
+    pub fn is_met_by(self, count: usize) -> bool {
+        let required = match self {
+            Self::Keep | Self::Write | Self::Serve => 1,
+            Self::Spare(wanted) => wanted.saturating_sub(1).max(1),
+            Self::Redundancy(wanted) | Self::Membership(wanted) => wanted,
+        };
+        count >= required
+    }
 }
 
 /// Returns true if these replicas meet a need.
 pub(crate) fn suffices<'a>(need: Need, replicas: impl Iterator<Item = ReplicaView<'a>>) -> bool {
-    let members = replicas.filter(|replica| replica.in_sync && !replica.is_lost());
-    let required = match need {
-        Need::Keep | Need::Write => return members.count() >= 1,
-        Need::Serve => 1,
-        Need::Spare(wanted) => wanted.saturating_sub(1).max(1),
-        Need::Redundancy(wanted) => wanted,
+    let counts = |member: &ReplicaView<'_>| match need {
+        Need::Membership(_) => true,
+        Need::Keep | Need::Write => !member.is_lost(),
+        Need::Serve | Need::Spare(_) | Need::Redundancy(_) => member.is_online,
     };
-    members.filter(|member| member.is_online).count() >= required
+    need.is_met_by(replicas.filter(|replica| replica.in_sync).filter(counts).count())
 }

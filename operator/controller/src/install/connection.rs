@@ -9,7 +9,9 @@ use basalt_client::{Client, ClientError, MemberInfo, MemberRole};
 use basalt_crds::storage_cluster::MemberStatus;
 use basalt_identity::{CertificateFiles, Credentials, Security};
 use basalt_install::{ControlView, Problems, ReplicatedVolume, endpoints};
-use basalt_model::{DiskHealth, Lifecycle, MemberId, Node, PoolHealth, ReplicaState, Volume, VolumeState};
+use basalt_model::{
+    DiskHealth, Lifecycle, MemberId, Need, Node, PoolHealth, ReplicaState, Volume, VolumeState,
+};
 use k8s_openapi::api::core::v1::Secret;
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -163,10 +165,13 @@ fn replicated(volume: &Volume, nodes: &[Node]) -> ReplicatedVolume {
         }
     });
     let usable = volume.replica_views().filter(|view| view.state.is_usable());
-    let in_sync = usable.map(|view| view.placement.node.to_string()).collect();
+    let in_sync: BTreeSet<_> = usable.map(|view| view.placement.node.to_string()).collect();
+    let is_needed =
+        |node: &&String| !volume.replicas().suffices(Need::Serve, |at| at.node.as_str() != node.as_str());
     ReplicatedVolume {
         name: volume.name.to_string(),
         target,
+        needed: in_sync.iter().filter(is_needed).cloned().collect(),
         in_sync,
         in_progress: takeover.or(set_change),
         stuck: stuck_rebuild(volume, nodes),

@@ -153,11 +153,12 @@ fn a_cluster_below_level_20_is_not_rolled_out() {
 }
 
 fn served_by_a(in_sync: &[&str]) -> Vec<ReplicatedVolume> {
-    let in_sync = in_sync.iter().map(ToString::to_string).collect();
+    let nodes = in_sync.iter().map(ToString::to_string);
     vec![ReplicatedVolume {
         name: "data".to_owned(),
         target: "a".to_owned(),
-        in_sync,
+        in_sync: nodes.clone().collect(),
+        needed: nodes.filter(|_| in_sync.len() == 1).collect(),
         in_progress: None,
         stuck: None,
     }]

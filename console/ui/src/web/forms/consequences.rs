@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use basalt_crds::group_snapshot::TOKEN_PREFIX;
-use basalt_model::{Placement, ReclaimPolicy, RunningTime, Snapshot, Volume, VolumeState};
+use basalt_model::{Placement, ReclaimPolicy, ReplicaSet, RunningTime, Snapshot, Volume};
 use basalt_plan::claim_record::ClaimRecord;
 use basalt_problems::Owners;
 use maud::{Markup, html};
@@ -75,7 +75,7 @@ fn members<'a>(state: &'a State, name: &str) -> Option<Vec<&'a Snapshot>> {
 }
 
 fn of_snapshot(state: &State, owners: &Owners<'_>, snapshot: &Snapshot) -> Outcome {
-    match is_lost(state, &snapshot.state, snapshot.replication.is_some(), snapshot.placements()) {
+    match is_lost(state, snapshot.replicas(), &snapshot.placement) {
         true => Outcome::Lost,
         false => by_retention(state, owners.of(snapshot).volume()),
     }
@@ -84,7 +84,7 @@ fn of_snapshot(state: &State, owners: &Owners<'_>, snapshot: &Snapshot) -> Outco
 fn of_volume(state: &State, volume: &Volume) -> Outcome {
     if volume.spec.reclaim == ReclaimPolicy::Retain || state.claims(volume).any(|it| it.is_retained) {
         Outcome::Retained
-    } else if is_lost(state, &volume.state, volume.is_replicated(), volume.placements()) {
+    } else if is_lost(state, volume.replicas(), &volume.placement) {
         Outcome::Lost
     } else {
         by_retention(state, Some(volume))
@@ -100,14 +100,8 @@ fn by_retention(state: &State, volume: Option<&Volume>) -> Outcome {
     }
 }
 
-fn is_lost<'a>(
-    state: &State,
-    health: &VolumeState,
-    is_replicated: bool,
-    mut placements: impl Iterator<Item = &'a Placement>,
-) -> bool {
-    (is_replicated && matches!(health, VolumeState::Faulted { .. }))
-        || placements.all(|at| state.records.node(at.node.as_str()).is_some_and(|it| it.is_lost(&at.pool)))
+fn is_lost(state: &State, replicas: ReplicaSet<'_>, main: &Placement) -> bool {
+    replicas.is_lost(state.records.node(main.node.as_str()))
 }
 
 fn note(outcome: Outcome, names: &str) -> Markup {
