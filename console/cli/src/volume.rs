@@ -140,7 +140,7 @@ pub(crate) async fn run(
             let volume = cluster::volume(client, &name).await?;
             ensure!(!volume.state.is_served(), "volume {name} is served, and needs no recovery");
             ensure!(
-                volume.replication.is_some(),
+                volume.is_mirrored(),
                 "volume {name} has no other replica: bring its node back, or restore a backup"
             );
             show(client, &volume, &claims, None, format).await?;
@@ -170,14 +170,12 @@ async fn begin_move(
 
 /// Recommends the online replica that lacks the fewest writes.
 fn advice(volume: &Volume) -> String {
-    let in_service = volume.replication.iter().flat_map(|all| &all.replicas).filter(|copy| copy.is_online());
-    let target = volume.replication.as_ref().and_then(|all| all.target);
-    let best =
-        in_service.max_by_key(|copy| (copy.role.is_member(), copy.in_sync_until, Some(copy.id) == target));
+    let in_service = volume.replica_views().filter(|copy| copy.is_online);
+    let best = in_service.max_by_key(|copy| (copy.in_sync, copy.in_sync_until, copy.is_target));
     match best {
         Some(copy) => format!(
             "Of the online replicas, the one on node {0} lacks the fewest writes; to accept their loss, add --from {0} --accept-loss",
-            copy.node()
+            copy.placement.node
         ),
         None => "No replica is online: bring a node back first".to_owned(),
     }

@@ -5,14 +5,16 @@
 //! counts as down, such as the move of a target.
 
 use crate::command::FeatureLevel;
-use crate::data::{DatasetRef, Lifecycle, Need, Replica, Snapshot, Stage, Volume};
+use crate::data::{
+    DatasetRef, Lifecycle, Need, Replica, ReplicaState, ReplicaView, Snapshot, Stage, Volume, suffices,
+};
 use crate::ids::{MemberId, NodeName};
 use crate::nodes::{
     Cordon, CordonPhase, CordonReview, CordonTransition, Drain, DrainPolicy, Node, Presence, Problem,
     ProblemReason, space,
 };
 use crate::state::State;
-use basalt_desired::{PoolHealth, ReplicaRole};
+use basalt_desired::PoolHealth;
 
 /// Most volumes of guests that an obstacle names.
 const GUESTS_NAMED_MAX: usize = 8;
@@ -118,35 +120,24 @@ impl<'a> Survey<'a> {
     }
 
     /// Returns true if a replica on another node keeps the data in service.
-    fn stands_in(&self, replica: &Replica) -> bool {
-        let name = replica.node();
+    fn stands_in(&self, replica: ReplicaView<'_>) -> bool {
+        let name = &replica.placement.node;
         let is_fit = self.state.nodes.get(name).is_some_and(|node| {
             node.has_online(&replica.placement.pool) && !node.drains.contains(&Drain::Targets)
         });
         is_fit
             && name != self.node
-            && replica.role == ReplicaRole::InSync
-            && replica.is_online()
-            && replica.failure.is_none()
+            && replica.state == ReplicaState::Online
+            && replica.message.is_none()
             && !self.presence.silent_nodes.contains(name)
             && !self.state.counts_as_down(name)
     }
 
-    /// Returns a test for the replicas of a volume that stand in, and that its mirror does not ask to drop.
-    fn stand_in_test(&self, volume: &'a Volume) -> impl Fn(&Replica) -> bool {
+    /// Returns the replicas of a volume that stand in, and that its mirror does not ask to drop.
+    fn stand_ins(&self, volume: &'a Volume) -> impl Iterator<Item = ReplicaView<'a>> {
         let asked = volume.replication.as_ref().and_then(|set| set.asked_by(set.mirror(volume.epoch)?));
-        move |replica: &Replica| asked.is_none_or(|ids| ids.contains(&replica.id)) && self.stands_in(replica)
-    }
-
-    /// Returns the replicas of a volume that pass [`Self::stand_in_test`].
-    fn stand_ins(&self, volume: &'a Volume) -> impl Iterator<Item = &'a Replica> {
-        let counts = self.stand_in_test(volume);
-        volume.replication.iter().flat_map(|set| &set.replicas).filter(move |replica| counts(replica))
-    }
-
-    /// Returns true if the replicas that stand in meet a need.
-    fn is_covered(&self, volume: &'a Volume, need: Need) -> bool {
-        volume.replication.as_ref().is_some_and(|set| set.suffices(need, self.stand_in_test(volume)))
+        let stays = move |id| asked.is_none_or(|ids| ids.contains(&id));
+        volume.replica_views().filter(move |replica| stays(replica.id) && self.stands_in(*replica))
     }
 
     /// Returns true if a volume needs its replica on this node.
@@ -157,7 +148,7 @@ impl<'a> Survey<'a> {
         let Some(own) = set.on(self.node).filter(|own| !own.is_lost()) else { return false };
         set.internal.stage == Stage::Verifying
             || set.awaited(volume.epoch).any(|awaited| awaited.id == own.id)
-            || (own.role.is_member() && !self.is_covered(volume, Need::Serve))
+            || (own.role.is_member() && !suffices(Need::Serve, self.stand_ins(volume)))
     }
 
     fn last_replica(&self) -> Option<Problem> {
@@ -202,7 +193,7 @@ impl<'a> Survey<'a> {
             let own = volume.replication.as_ref().and_then(|set| set.on(self.node));
             own.is_some_and(|own| own.role.is_member() && own.is_online())
                 && volume.spec.replicas > 1
-                && !self.is_covered(volume, Need::Spare(volume.spec.replicas.into()))
+                && !suffices(Need::Spare(volume.spec.replicas.into()), self.stand_ins(volume))
         });
         let first = short.next()?;
         let (name, more, remedy) = (&first.name, and_more(short.count()), self.remedy(first));
@@ -267,7 +258,7 @@ impl<'a> Survey<'a> {
             snapshot.taken_at.is_some()
                 && !snapshot.is_going()
                 && set.on(self.node).is_some_and(|own| set.is_held_in(own.placement))
-                && !set.mirror().is_some_and(|set| set.suffices(Need::Serve, |copy| self.stands_in(copy)))
+                && !suffices(Need::Serve, set.all().filter(|copy| self.stands_in(*copy)))
         };
         let volumes = self.volumes().filter(|volume| volume.spec.replicas == 1 && self.is_needed_by(volume));
         let snapshots = self.state.snapshots_on(self.node).filter(is_alone);
@@ -278,9 +269,7 @@ impl<'a> Survey<'a> {
     /// Returns the problem of a node that still has replicas. One that cannot move is named first.
     fn unevicted(&self) -> Option<Problem> {
         let node = self.state.nodes.get(self.node).filter(|node| !node.abandoned)?;
-        let has_left = |it: &DatasetRef<'_>| {
-            it.is_going() || (it.replicas.mirror().is_none() && it.replicas.is_lost(Some(node)))
-        };
+        let has_left = |it: &DatasetRef<'_>| it.is_going() || it.replicas.is_abandoned(node);
         let remaining = || self.state.data.datasets_on(self.node).filter(|it| !has_left(it));
         let first = remaining().next()?.title();
         let stuck = remaining().find_map(|it| {
@@ -344,7 +333,7 @@ impl<'a> Survey<'a> {
         let missing = |to: &'a Replica| {
             Some((target.hosts().find(|host| to.hosts().all(|other| other != *host))?, to.node()))
         };
-        let successors = set.replicas.iter().filter(|replica| self.stands_in(replica));
+        let successors = set.replicas.iter().filter(|replica| self.stands_in(replica.view(None)));
         Some(match successors.map(missing).min().flatten().filter(|_| target.node() == self.node) {
             Some((host, to)) => Problem::new(
                 ProblemReason::HostLacksPath,

@@ -118,13 +118,13 @@ impl State {
             desired.content = Content::Blank;
         }
         let mut snapshots: Vec<_> =
-            self.data.snapshots_of(volume.id).filter(|snapshot| snapshot.replication.is_some()).collect();
+            self.data.snapshots_of(volume.id).filter(|snapshot| snapshot.is_mirrored()).collect();
         snapshots.sort_by_key(|snapshot| snapshot.created);
-        let origin = self.origin_of(volume.id).filter(|origin| origin.replication.is_some());
+        let origin = self.origin_of(volume.id).filter(|origin| origin.is_mirrored());
         for snapshot in origin.into_iter().chain(snapshots) {
             if snapshot.taken_at.is_some() {
-                let copies = snapshot.replication.iter().flat_map(|copies| copies.members());
-                let holders = copies.filter_map(|copy| Some(replication.at(&copy.placement)?.id));
+                let copies = snapshot.replicas().members();
+                let holders = copies.filter_map(|copy| Some(replication.at(copy.placement)?.id));
                 ordered.snapshots.push((snapshot.id, holders.collect()));
             } else if replication.served_size == volume.size {
                 // Members that still grow would take snapshots of different sizes.
@@ -259,7 +259,7 @@ fn of_volume(state: &State, volume: &Volume) -> DesiredVolume {
 }
 
 fn of_snapshot(state: &State, snapshot: &Snapshot) -> DesiredVolume {
-    let content = match snapshot.import.is_some() && snapshot.replication.is_none() {
+    let content = match snapshot.import.is_some() && !snapshot.is_mirrored() {
         true => Content::Imported { base: snapshot.unfinished_import().and_then(|import| import.base) },
         false => Content::SnapshotOf(snapshot.source),
     };

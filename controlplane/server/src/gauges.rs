@@ -189,8 +189,7 @@ fn replicas(exposition: &mut Exposition, state: &State) {
             count(volume.in_sync_count())
         }),
         ("basalt_volume_replicas_rebuilding", "Replicas that are being rebuilt", |volume| {
-            let replicas = volume.replication.iter().flat_map(|replication| &replication.replicas);
-            count(replicas.filter(|replica| replica.role == ReplicaRole::Rebuilding).count())
+            count(volume.replica_views().filter(|replica| replica.role == ReplicaRole::Rebuilding).count())
         }),
         ("basalt_volume_epoch", "Counter of the epoch; it changes with the target", |volume| {
             float(volume.epoch.counter)

@@ -202,10 +202,7 @@ impl Draft<'_, VolumeStatus> {
         self.status.nqn = Some(present.identity.nqn.clone());
         self.status.iqn = present.spec.iscsi.then(|| model::target_iqn(present.id));
         self.status.uuid = Some(present.identity.uuid.to_string());
-        // Size that hosts see, once the volume is served.
-        let served = present.observed.as_ref().map(|observed| observed.size).filter(|size| size.0 > 0);
-        let served = present.replication.as_ref().map(|set| set.served_size).or(served);
-        self.status.size = Some(format_bytes(served.unwrap_or(present.size).0));
+        self.status.size = Some(format_bytes(present.replicas().served_size().unwrap_or(present.size).0));
         let allocated = present.observed.as_ref().and_then(|observed| observed.allocated);
         self.status.used = allocated.map(|allocated| format_bytes(allocated.0));
         self.status.epoch = Some(present.epoch.to_string());

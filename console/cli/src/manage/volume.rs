@@ -328,8 +328,7 @@ pub(super) fn unready(volume: &Volume, counts_replicas: bool) -> anyhow::Result<
     let Some(observed) = volume.observed.as_ref().filter(|_| volume.state.is_served()) else {
         return Ok(message.or_else(|| Some("its nodes are creating it".to_owned())));
     };
-    let served_size = volume.replication.as_ref().map_or(observed.size, |set| set.served_size);
-    if observed.generation < volume.generation || served_size < volume.size {
+    if observed.generation < volume.generation || volume.replicas().served_size() < Some(volume.size) {
         let why = volume.shortfall().map_or("it has not applied the change yet", |problem| &problem.message);
         return Ok(Some(format!("node {}: {why}", volume.placement.node)));
     }

@@ -43,9 +43,7 @@ impl Applier<'_> {
     pub(super) fn detach_from_lost(&mut self, name: &NodeName) {
         let Some(node) = self.state.nodes.get(name) else { return };
         let waits = |volume: &&Volume| {
-            volume.replication.is_none()
-                && !volume.attachments.detaching.is_empty()
-                && node.is_lost(&volume.placement.pool)
+            volume.replicas().is_abandoned(node) && !volume.attachments.detaching.is_empty()
         };
         let ids: Vec<_> = self.state.volumes_on(name).filter(waits).map(|volume| volume.id).collect();
         for id in ids {

@@ -29,6 +29,7 @@ mod verification;
 mod volumes;
 
 use crate::command::{Body, Command, Receipt};
+use crate::data::Volume;
 use crate::ids::{NodeName, Revision, VolumeId};
 use crate::old_levels::{self, OldRule};
 use crate::refusal::Refusal;
@@ -201,10 +202,10 @@ impl Changes {
         } else if let Some(snapshot) = state.snapshots().get(&id) {
             snapshot.placements().for_each(|placement| self.desired(&placement.node));
             // A snapshot without a volume may be its own source.
-            if state.volumes().get(&snapshot.source).is_some_and(|volume| volume.replication.is_some()) {
+            if state.volumes().get(&snapshot.source).is_some_and(Volume::is_mirrored) {
                 self.desired_for(state, snapshot.source);
             }
-            let replicated = state.clones_of(id).filter(|clone| clone.replication.is_some());
+            let replicated = state.clones_of(id).filter(|clone| clone.is_mirrored());
             replicated.for_each(|clone| self.desired_for(state, clone.id));
         }
     }

@@ -120,7 +120,7 @@ impl Applier<'_> {
             self.disown(outgoing.id);
             self.touch_volume(id, |volume| {
                 (volume.lifecycle, volume.epoch) = (Lifecycle::Active, epoch);
-                volume.replication.iter_mut().for_each(|replication| replication.retarget(None));
+                volume.dataset_mut().replicas.clear_target();
                 grow_to(volume, outgoing.size);
             });
             let size = self.state.volumes()[&id].spec.size;

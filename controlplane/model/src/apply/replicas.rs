@@ -250,14 +250,13 @@ impl Applier<'_> {
 
     /// Changes the replicas of a volume or snapshot, and the desired state of their nodes.
     pub(super) fn touch_replicas(&mut self, id: VolumeId, change: impl FnOnce(&mut Replication)) {
-        let change = |replication: &mut Option<Replication>| replication.as_mut().map_or((), change);
         if self.state.volumes().contains_key(&id) {
             self.touch_volume(id, |volume| {
-                change(&mut volume.replication);
+                volume.dataset_mut().replicas.edit_mirror(change);
                 settle_geometry(volume);
             });
         } else {
-            self.touch_snapshot(id, |snapshot| change(&mut snapshot.replication));
+            self.annotate(id, change);
         }
         self.mark_desired_changed(id);
     }

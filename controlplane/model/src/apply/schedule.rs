@@ -3,7 +3,7 @@
 
 use super::Applier;
 use crate::command::Receipt;
-use crate::data::{Links, Replication, Stage, VolumeObserved};
+use crate::data::{Kind, Links, Replication, Stage};
 use crate::ids::VolumeId;
 use crate::nodes::{Placement, Problem, ProblemReason};
 use crate::old_levels;
@@ -23,10 +23,7 @@ impl Applier<'_> {
 
     fn take_step(&mut self, id: VolumeId, step: &Step) {
         match step {
-            Step::Replicate(links) => {
-                self.replicate_volume(id, *links);
-                self.replicate_snapshot(id, *links);
-            }
+            Step::Replicate(links) => self.start_mirror(id, *links),
             Step::Raise { count } => self.raise_replicas(id, *count),
             Step::Rekey { key } => self.rekey(id, *key),
             Step::Commit => {
@@ -68,7 +65,7 @@ impl Applier<'_> {
                     self.state.data.replication(id).is_some_and(|known| known.at(placement).is_some());
                 if let Some(origin) = self.state.origin_of(id).map(|origin| origin.id).filter(|_| has_replica)
                 {
-                    self.replicate_snapshot(origin, old_levels::links(self.state.level, *key));
+                    self.start_mirror(origin, old_levels::links(self.state.level, *key));
                     self.add_replica(origin, placement);
                 }
             }
@@ -99,7 +96,7 @@ impl Applier<'_> {
             self.touch_volume(id, |volume| {
                 volume.spec.replicas = count;
                 // The new generation voids pending decisions, which might remove a replica.
-                volume.generation += u64::from(volume.replication.is_some());
+                volume.generation += u64::from(volume.is_mirrored());
             });
             self.mark_desired_changed(id);
         }
@@ -127,46 +124,46 @@ impl Applier<'_> {
         self.touch(id, |dataset| dataset.replicas.edit_mirror(change));
     }
 
-    fn replicate_volume(&mut self, id: VolumeId, links: Links) {
-        let Some(volume) = self.state.volumes().get(&id).filter(|volume| self.state.may_replicate(volume))
-        else {
+    /// Gives a volume or snapshot its mirror, with the existing data as the first in-sync replica.
+    fn start_mirror(&mut self, id: VolumeId, links: Links) {
+        let Some(dataset) = self.state.data.dataset(id).filter(|it| !it.replicas.is_mirrored()) else {
             return;
         };
-        let mut replication = Replication::new(links, Stage::Running, volume.size, None);
-        let first = adopt_as_first_replica(&mut replication, &volume.placement, volume.observed.clone());
-        let recovered = self.is_recovered_since(volume.created);
-        self.touch_volume(id, |volume| {
-            volume.replication = Some(replication);
-            // A control plane that is recovered from an older state must not serve this replica alone: the
-            // node refuses the older generation, and any desired state without the replica's id.
-            volume.generation += 1;
-        });
-        self.name_target(id, first, Some(Problem::new(ProblemReason::Replicated, "the volume got a mirror")));
-        if recovered {
-            self.mark_unverified(id);
+        let (mut set, only) =
+            (Replication::new(links, Stage::Running, dataset.size, None), dataset.replicas.main());
+        let first = set.add(only.placement.clone(), ReplicaRole::InSync);
+        (first.internal.provisioned, first.internal.observed) = (true, only.observed.cloned());
+        let (first, recovered) = (first.id, self.is_recovered_since(dataset.created));
+        match dataset.kind {
+            Kind::Volume(volume) if !self.state.may_replicate(volume) => return,
+            Kind::Volume(_) => {
+                self.touch_volume(id, |volume| {
+                    volume.replication = Some(set);
+                    // A control plane that is recovered from an older state must not serve this replica
+                    // alone: the node refuses the older generation, and any desired state without the
+                    // replica's id.
+                    volume.generation += 1;
+                });
+                self.name_target(
+                    id,
+                    first,
+                    Some(Problem::new(ProblemReason::Replicated, "the volume got a mirror")),
+                );
+            }
+            Kind::Snapshot(snapshot) => {
+                let source = self.state.data.replication(snapshot.source);
+                set.link_key_expired = source.is_some_and(|source| source.link_key_expired);
+                set.block_size = source
+                    .and_then(|source| source.block_size)
+                    .or(snapshot.imported_block_size())
+                    .or_else(|| self.state.nodes.block_size(&snapshot.placement));
+                if set.block_size.is_none() {
+                    return;
+                }
+                self.touch_snapshot(id, |snapshot| snapshot.replication = Some(set));
+                self.mark_desired_changed(id);
+            }
         }
-    }
-
-    fn replicate_snapshot(&mut self, id: VolumeId, links: Links) {
-        let Some(snapshot) =
-            self.state.snapshots().get(&id).filter(|snapshot| snapshot.replication.is_none())
-        else {
-            return;
-        };
-        let of_source = self.state.data.replication(snapshot.source).and_then(|source| source.block_size);
-        let Some(block_size) = of_source
-            .or(snapshot.imported_block_size())
-            .or_else(|| self.state.nodes.block_size(&snapshot.placement))
-        else {
-            return;
-        };
-        let mut replication = Replication::new(links, Stage::Running, snapshot.size, Some(block_size));
-        replication.link_key_expired =
-            self.state.data.replication(snapshot.source).is_some_and(|of| of.link_key_expired);
-        adopt_as_first_replica(&mut replication, &snapshot.placement, snapshot.observed.clone());
-        let recovered = self.is_recovered_since(snapshot.created);
-        self.touch_snapshot(id, |snapshot| snapshot.replication = Some(replication));
-        self.mark_desired_changed(id);
         if recovered {
             self.mark_unverified(id);
         }
@@ -194,15 +191,4 @@ impl Applier<'_> {
             self.add_replica(snapshot, placement);
         }
     }
-}
-
-/// Makes the existing data the first in-sync replica.
-fn adopt_as_first_replica(
-    replication: &mut Replication,
-    placement: &Placement,
-    observed: Option<VolumeObserved>,
-) -> ReplicaId {
-    let replica = replication.add(placement.clone(), ReplicaRole::InSync);
-    (replica.internal.provisioned, replica.internal.observed) = (true, observed);
-    replica.id
 }

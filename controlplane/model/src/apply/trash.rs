@@ -40,7 +40,7 @@ impl Applier<'_> {
             None => dataset.has_data(),
         };
         let Some(kept_for) = kept_for.filter(|_| has_data) else { return self.destroy(id) };
-        if replicas.mirror().is_some() {
+        if replicas.is_mirrored() {
             self.touch_replicas(id, |replication| replication.retarget(None));
             self.remove_replicas(id, |replica| !exists(replica));
         }
@@ -54,7 +54,7 @@ impl Applier<'_> {
         let (Some(cluster), Some(dataset)) = (self.state.cluster, self.state.data.dataset(id)) else {
             return;
         };
-        if dataset.replicas.mirror().is_some() {
+        if dataset.replicas.is_mirrored() {
             return self.delete_copies(id);
         }
         let tombstone = dataset.tombstone(cluster);
@@ -117,7 +117,7 @@ impl Applier<'_> {
         // The tombstone has the generation of the deletion. Data that was restored since has a higher one,
         // even if a recovered cluster does not remember that.
         let (Placement { node, pool }, generation) = (entry.placement().clone(), entry.generation());
-        if entry.replicas().mirror().is_some() {
+        if entry.replicas().is_mirrored() {
             let entry = self.take_from_trash(id);
             for placement in entry.iter().flat_map(Trashed::placements) {
                 self.drop_copy(id, generation, placement, None);
@@ -153,7 +153,7 @@ impl Applier<'_> {
 
     /// Forgets the replica of an entry on one node. Stale replicas go with the last member.
     fn lose_trash(&mut self, id: VolumeId, node: &NodeName) {
-        if self.state.trash.entries().get(&id).and_then(|entry| entry.replicas().mirror()).is_none() {
+        if self.state.trash.entries().get(&id).is_none_or(|entry| !entry.replicas().is_mirrored()) {
             return self.remove_trash(id);
         }
         self.changes.desired(node);

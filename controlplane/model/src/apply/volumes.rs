@@ -144,7 +144,7 @@ impl Applier<'_> {
             volume.spec = spec;
             (volume.size, volume.footprint) = (size, footprint);
             volume.lifecycle = Lifecycle::Active;
-            volume.replication.iter_mut().for_each(|replication| replication.retarget(None));
+            volume.dataset_mut().replicas.clear_target();
             volume.attachments.version = 0;
             volume.blank = false;
             volume.epoch = epoch;
@@ -189,8 +189,7 @@ impl Applier<'_> {
             return Ok(Receipt::Volume { id });
         }
         let (size, footprint, displaced) = self.grown(volume, &spec)?;
-        let node_acts =
-            size > volume.size || spec.differs_for_nodes(&volume.spec, volume.replication.is_some());
+        let node_acts = size > volume.size || spec.differs_for_nodes(&volume.spec, volume.is_mirrored());
         self.displace(displaced);
         self.touch_volume(id, |volume| {
             volume.spec = spec;
@@ -251,7 +250,7 @@ impl Applier<'_> {
             let (volume, snapshot) = (volume.name.clone(), snapshot.name.clone());
             return Err(Refusal::BeingSnapshotted { volume, snapshot });
         }
-        let (is_mirrored, tombstone) = (volume.replication.is_some(), volume.dataset().tombstone(cluster));
+        let (is_mirrored, tombstone) = (volume.is_mirrored(), volume.dataset().tombstone(cluster));
         for (snapshot, generation) in never {
             match is_mirrored {
                 true => self.delete_copies(snapshot),
@@ -287,7 +286,7 @@ impl Applier<'_> {
             volume.attachments.secrets.clear();
             volume.lifecycle = Lifecycle::Released;
             volume.generation += 1;
-            volume.replication.iter_mut().for_each(|replication| replication.retarget(None));
+            volume.dataset_mut().replicas.clear_target();
         });
         self.mark_desired_changed(id);
     }

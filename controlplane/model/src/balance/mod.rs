@@ -112,8 +112,8 @@ impl State {
         }
         check_steady(volume)?;
         self.check_destination(volume, Load::of(self, volume), (from, to), arriving)?;
-        let is_mirrored = volume.replicas().block_size().is_some()
-            && self.data.snapshots_of(volume.id).all(|one| one.replication.is_some() || one.is_going());
+        let is_mirrored =
+            volume.replicas().block_size().is_some() && !self.data.has_unmirrored_snapshot(volume.id);
         match stage {
             _ if is_mirrored => Ok(MoveReadiness::Advance(MoveStage::Copying)),
             MoveStage::Waiting => Ok(MoveReadiness::Advance(MoveStage::Starting)),

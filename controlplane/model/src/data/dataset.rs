@@ -34,6 +34,7 @@ pub(crate) struct DatasetRef<'a> {
     pub(crate) epoch: Epoch,
     pub(crate) generation: u64,
     pub(crate) lifecycle: &'a Lifecycle,
+    pub(crate) created: Revision,
     pub(crate) replicas: ReplicaSet<'a>,
 }
 
@@ -68,15 +69,38 @@ macro_rules! impl_dataset {
                 self.replicas().placements()
             }
 
+            /// Returns true if a mirror serves its replicas.
+            pub fn is_mirrored(&self) -> bool {
+                self.replicas().is_mirrored()
+            }
+
+            /// Mapped bytes if it claims no space; 0 otherwise.
+            pub(crate) fn thin_data(&self) -> Bytes {
+                if self.demand().thin { largest(self.replicas()) } else { Bytes(0) }
+            }
+
             /// Returns true while it is being deleted.
             pub fn is_going(&self) -> bool {
                 matches!(self.lifecycle, Lifecycle::Deleting(_))
             }
 
             pub(crate) fn dataset(&self) -> DatasetRef<'_> {
-                let Self { id, size, key, epoch, generation, ref identity, ref lifecycle, .. } = *self;
+                let Self { id, size, key, epoch, generation, created, .. } = *self;
+                let Self { identity, lifecycle, .. } = self;
                 let (kind, name, replicas) = (Kind::$kind(self), self.name.as_str(), self.replicas());
-                DatasetRef { kind, id, name, size, identity, key, epoch, generation, lifecycle, replicas }
+                DatasetRef {
+                    kind,
+                    id,
+                    name,
+                    size,
+                    identity,
+                    key,
+                    epoch,
+                    generation,
+                    lifecycle,
+                    created,
+                    replicas,
+                }
             }
 
             pub(crate) fn dataset_mut(&mut self) -> DatasetMut<'_> {
@@ -152,17 +176,17 @@ impl Data {
         volume.or_else(|| self.snapshots.get_mut(&id).map(Snapshot::dataset_mut))
     }
 
+    /// Returns true if a volume has a snapshot that stays, and has no mirror yet.
+    pub(crate) fn has_unmirrored_snapshot(&self, volume: VolumeId) -> bool {
+        self.snapshots_of(volume).any(|snapshot| !snapshot.is_mirrored() && !snapshot.is_going())
+    }
+
     pub(crate) fn datasets_in(&self, pool: &Placement) -> impl Iterator<Item = DatasetRef<'_>> {
         self.datasets_on(&pool.node).filter(move |one| !one.is_going() && one.replicas.at(pool).is_some())
     }
 }
 
 impl Volume {
-    /// Mapped bytes of a thin volume; 0 for a thick one.
-    pub(crate) fn thin_data(&self) -> Bytes {
-        if self.spec.thin { largest(self.replicas()) } else { Bytes(0) }
-    }
-
     /// Mapped bytes of the replica in a pool that no other volume shares. Those of a restored volume are
     /// unknown, and count as 0.
     pub(crate) fn unshared_in(&self, placement: &Placement) -> Bytes {
@@ -172,11 +196,6 @@ impl Volume {
 }
 
 impl Snapshot {
-    /// Mapped bytes of a snapshot that claims no space; 0 for another.
-    pub(crate) fn thin_data(&self) -> Bytes {
-        if self.demand().thin { self.mapped() } else { Bytes(0) }
-    }
-
     /// Data that a new copy brings to its pool, or that an import has yet to write.
     pub(crate) fn arriving_data(&self) -> Bytes {
         match self.unfinished_import() {

@@ -100,7 +100,7 @@ impl Snapshot {
 
     /// Returns the space that an import holds for its volume. One that a drain has moved holds none.
     pub(crate) fn reserved(&self) -> CommittedSpace {
-        let holds = self.replication.is_none() && self.lifecycle == Lifecycle::Active;
+        let holds = !self.is_mirrored() && self.lifecycle == Lifecycle::Active;
         let demand = self.import.as_ref().filter(|_| holds).and_then(|import| import.reserved);
         demand.and_then(|demand| demand.claim(Volume::SIZE_UNIT)).unwrap_or_default()
     }

@@ -7,6 +7,7 @@
 use super::{Need, ReplicaState, ReplicaView, Replication, Stage, VolumeObserved, VolumeState, suffices};
 use crate::ids::{Bytes, NodeName};
 use crate::nodes::{Node, Placement};
+use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 
 /// The replicas of a volume or snapshot: one or more, each on another node.
@@ -44,6 +45,7 @@ impl<'a> ReplicaSet<'a> {
             id: ReplicaId(1),
             placement,
             state: shown,
+            role: ReplicaRole::InSync,
             in_sync: true,
             in_sync_until: None,
             is_target: true,
@@ -95,6 +97,17 @@ impl<'a> ReplicaSet<'a> {
         self.main
     }
 
+    /// Returns true if a mirror serves the replicas. A set keeps its mirror when it shrinks to one replica.
+    pub fn is_mirrored(self) -> bool {
+        self.mirror.is_some()
+    }
+
+    /// Returns the size that hosts see; `None` until an only replica has reported one.
+    pub fn served_size(self) -> Option<Bytes> {
+        let reported = self.main.observed.map(|seen| seen.size).filter(|size| !size.is_zero());
+        self.mirror.map(|set| set.served_size).or(reported)
+    }
+
     /// Returns the record of the mirror; `None` if the data plane serves the only replica directly.
     pub(crate) fn mirror(self) -> Option<&'a Replication> {
         self.mirror
@@ -120,11 +133,14 @@ impl<'a> ReplicaSet<'a> {
         self.at(pool).is_some_and(|replica| replica.in_sync && (self.mirror.is_none() || !replica.is_lost()))
     }
 
-    /// Returns true if the data is given up. An only replica is, once the disks of its pool on `node` are
-    /// declared lost.
+    /// Returns true if the data is given up. `node` is that of the main replica.
     pub fn is_lost(self, node: Option<&Node>) -> bool {
-        let is_abandoned = || node.is_some_and(|node| node.is_lost(&self.main.placement.pool));
-        self.mirror.map_or_else(is_abandoned, Replication::is_lost)
+        self.mirror.is_some_and(Replication::is_lost) || node.is_some_and(|node| self.is_abandoned(node))
+    }
+
+    /// Returns true if the set has no mirror, and the disks of its pool on `node` are declared lost.
+    pub(crate) fn is_abandoned(self, node: &Node) -> bool {
+        self.mirror.is_none() && node.is_lost(&self.main.placement.pool)
     }
 
     /// Returns the reason why the replica on `node` cannot move to another node.
@@ -139,6 +155,11 @@ impl<'a> ReplicaSetMut<'a> {
         if let Some(set) = self.mirror {
             change(set);
         }
+    }
+
+    /// Leaves a mirror without a target, until the scheduler names one.
+    pub(crate) fn clear_target(self) {
+        self.edit_mirror(|set| set.retarget(None));
     }
 
     /// Replaces every report, given the last one and the size of the replica. The main replica has `size`.

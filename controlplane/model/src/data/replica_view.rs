@@ -18,6 +18,8 @@ pub struct ReplicaView<'a> {
     pub placement: &'a Placement,
     /// One word for its role and health.
     pub state: ReplicaState,
+    /// Role in the set, whatever its health.
+    pub role: ReplicaRole,
     /// Membership of the in-sync set, in service or not.
     pub in_sync: bool,
     /// Last set version that had it as a member, if it was dropped.
@@ -29,7 +31,7 @@ pub struct ReplicaView<'a> {
     /// Problem of the replica.
     pub message: Option<&'a str>,
     /// True while its node has it in service, in sync or not.
-    pub(crate) is_online: bool,
+    pub is_online: bool,
     /// True once its data was reported to exist.
     pub(crate) provisioned: bool,
     /// Last report of its node.
@@ -87,7 +89,7 @@ impl VolumeState {
 impl Volume {
     /// Returns true if it has or wants a mirror.
     pub fn is_replicated(&self) -> bool {
-        self.replication.is_some() || self.spec.replicas > 1
+        self.is_mirrored() || self.spec.replicas > 1
     }
 
     /// Returns the number of replicas that are in sync and in service.
@@ -122,14 +124,14 @@ impl Snapshot {
     /// Returns true if a pool may have the only good copy of a block: the other holders are away, or have bad
     /// blocks that are not bad everywhere.
     pub fn awaits_repair_from(&self, pool: &Placement) -> bool {
-        let Some((set, found)) = self.replication.as_ref().zip(self.integrity.as_ref()) else { return false };
-        let lacks_blocks = |holder: &Replica| {
-            found.damage.iter().any(|it| it.node == *holder.node() && it.blocks > found.lost)
+        let Some(found) = &self.integrity else { return false };
+        let lacks_blocks = |holder: ReplicaView<'_>| {
+            found.damage.iter().any(|it| it.node == holder.placement.node && it.blocks > found.lost)
         };
-        let others = || set.members().filter(|it| it.placement != *pool);
-        set.members().any(|holder| holder.placement == *pool && !holder.is_lost())
+        let others = || self.replicas().members().filter(|it| it.placement != pool);
+        self.replicas().is_held_in(pool)
             && others().any(lacks_blocks)
-            && others().all(|it| lacks_blocks(it) || !it.is_online())
+            && others().all(|it| lacks_blocks(it) || !it.is_online)
     }
 }
 
@@ -269,6 +271,7 @@ impl Replica {
             id: self.id,
             placement: &self.placement,
             state,
+            role: self.role,
             in_sync: self.role.is_member(),
             in_sync_until: self.in_sync_until,
             is_target: target == Some(self.id),

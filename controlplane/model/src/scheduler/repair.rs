@@ -6,7 +6,7 @@ use super::target::missing_host;
 use super::timers::{Condition, back_off};
 use super::{RECHECK_DELAY, Review, Step};
 use crate::compose::new_id;
-use crate::data::{Lifecycle, Need, Replica, ReplicaPolicy, Snapshot, Stage, Volume, VolumeHealth};
+use crate::data::{Lifecycle, Need, Replica, ReplicaPolicy, Stage, Volume, VolumeHealth};
 use crate::ids::{Bytes, Epoch, NodeName, PoolName, RunningTime};
 use crate::nodes::{Demand, NoFit, Placement, Problem, ProblemReason, Selector};
 use crate::placement::{Request, Spread};
@@ -89,8 +89,7 @@ impl Review<'_> {
         self.queue_rebuilds(volume, &retained, has_source);
         // A volume that has just become replicated gets no new replica until its snapshots are replicated
         // too.
-        let single = |snapshot: &Snapshot| snapshot.replication.is_none() && !snapshot.is_going();
-        if has_source && self.state.data.snapshots_of(volume.id).any(single) {
+        if has_source && self.state.data.has_unmirrored_snapshot(volume.id) {
             self.notes.timers.wake_in(RECHECK_DELAY);
         } else if has_source {
             self.retire(volume.epoch, &goal, &retained);

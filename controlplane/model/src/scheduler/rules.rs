@@ -1,7 +1,7 @@
 //! Rules for the steps of the scheduler. `apply` checks each step against them again.
 
 use crate::data::merge::GENERATION_JUMP;
-use crate::data::{Need, Replica, Replication, Snapshot, Stage, Volume, VolumeHealth, VolumeObserved};
+use crate::data::{Need, Replica, ReplicaState, Replication, Snapshot, Stage, Volume, VolumeObserved};
 use crate::ids::{NodeName, PoolName, VolumeId};
 use crate::nodes::{CommittedSpace, Placement};
 use crate::placement::tears;
@@ -24,7 +24,7 @@ impl State {
     pub(crate) fn may_replicate(&self, volume: &Volume) -> bool {
         let steady = |seen: &VolumeObserved| seen.health.is_sound() && seen.size == volume.size;
         self.needs_mirror(volume)
-            && volume.replication.is_none()
+            && !volume.is_mirrored()
             && self.usable(&volume.placement).is_ok()
             && !volume.is_going()
             && volume.observed.as_ref().is_some_and(steady)
@@ -128,11 +128,10 @@ impl State {
     /// Returns true if the rebuild of a clone's new replica should wait until the origin has arrived in its
     /// pool. Started earlier, the rebuild would copy all data.
     pub(crate) fn awaits_origin(&self, clone: VolumeId, replica: &Replica) -> bool {
-        let copy =
-            self.origin_of(clone).and_then(|origin| origin.replication.as_ref()?.at(&replica.placement));
+        let copy = self.origin_of(clone).and_then(|origin| origin.replicas().at(&replica.placement));
         replica.in_sync_until.is_none()
             && copy.is_some_and(|copy| {
-                copy.role == ReplicaRole::Rebuilding && copy.health == VolumeHealth::Creating
+                copy.role == ReplicaRole::Rebuilding && copy.state == ReplicaState::Creating
             })
     }
 

@@ -164,7 +164,7 @@ impl Trashed {
 
     /// Space that a purge would free on one of its nodes; `None` until that has reported the deletion.
     pub(crate) fn reclaimable_on(&self, node: &NodeName) -> Option<Bytes> {
-        if self.replicas().mirror().is_some() { self.reported.get(node).copied() } else { self.reclaimable }
+        if self.replicas().is_mirrored() { self.reported.get(node).copied() } else { self.reclaimable }
     }
 
     fn sum_reports(&mut self) {
@@ -362,7 +362,7 @@ impl Trash {
     pub(crate) fn observe(&mut self, id: VolumeId, node: &NodeName, reclaimable: Bytes) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.reclaimable = Some(reclaimable);
-            if entry.replicas().mirror().is_some() {
+            if entry.replicas().is_mirrored() {
                 entry.reported.insert(node.clone(), reclaimable);
                 entry.sum_reports();
             }

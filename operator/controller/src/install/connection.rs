@@ -221,7 +221,7 @@ fn problems(nodes: &[Node], volumes: &[Volume]) -> Problems {
         {
             problems.insert(format!("volume/{}", volume.name), message.clone());
         }
-        for view in volume.replica_views().filter(|_| volume.replication.is_some()) {
+        for view in volume.replica_views().filter(|_| volume.is_mirrored()) {
             if let (ReplicaState::Unknown | ReplicaState::Faulted, Some(message)) = (view.state, view.message)
             {
                 problems
