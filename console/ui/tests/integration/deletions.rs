@@ -2,7 +2,7 @@
 
 use basalt_client::Event;
 use basalt_crds::group_snapshot::TOKEN_PREFIX;
-use basalt_model::{ObjectUid, ReclaimPolicy, RunningTime, Snapshot, Volume, VolumeId};
+use basalt_model::{ObjectUid, ReclaimPolicy, RunningTime, Snapshot, Volume, VolumeId, VolumeState};
 
 use crate::apiserver::snapshot;
 use crate::site::{Answer, Site, node, volume};
@@ -52,6 +52,15 @@ fn a_form_says_for_which_data_a_deletion_is_final() {
     abandoned.abandoned = true;
     site.monitor.apply(Event::Node(Box::new(abandoned)));
     form(&site, "delete", &[3]).has(200, &["is final for long:", "data that is lost"]);
+}
+
+#[test]
+fn a_faulted_volume_that_has_no_mirror_yet_goes_to_the_trash() {
+    let (site, mut faulted) = (Site::start(None), with_retention(deleted(1, "faulted"), "7d"));
+    faulted.spec.replicas = 2;
+    faulted.state = VolumeState::Faulted { reason: "VolumeMissing".into(), message: String::new() };
+    site.load([faulted]);
+    form(&site, "delete", &[1]).has(200, &["of faulted for 7d"]);
 }
 
 #[test]

@@ -45,3 +45,27 @@ pub(crate) fn suffices<'a>(need: Need, replicas: impl Iterator<Item = ReplicaVie
     };
     need.is_met_by(replicas.filter(|replica| replica.in_sync).filter(counts).count())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data::{Links, Replication, Stage, VolumeHealth};
+    use crate::ids::Bytes;
+    use crate::nodes::Placement;
+    use basalt_desired::ReplicaRole;
+
+    #[test]
+    fn membership_counts_the_in_sync_replicas_whatever_their_health() {
+        let mut set = Replication::new(Links::default(), Stage::Running, Bytes(0), None);
+        for (node, role, health) in [
+            ("a", ReplicaRole::InSync, VolumeHealth::Online),
+            ("b", ReplicaRole::InSync, VolumeHealth::Creating),
+            ("c", ReplicaRole::Rebuilding, VolumeHealth::Online),
+        ] {
+            let placement = Placement { node: node.parse().unwrap(), pool: "pool".parse().unwrap() };
+            set.add(placement, role).health = health;
+        }
+        let needs = [Need::Membership(2), Need::Membership(3), Need::Redundancy(1), Need::Redundancy(2)];
+        assert_eq!(needs.map(|need| set.suffices(need, |_| true)), [true, false, true, false]);
+    }
+}
