@@ -74,9 +74,15 @@ macro_rules! impl_dataset {
                 self.replicas().is_mirrored()
             }
 
+            /// Mapped bytes of the largest in-sync replica.
+            pub(crate) fn mapped(&self) -> Bytes {
+                let replicas = self.replicas();
+                replicas.members().map(ReplicaView::mapped).max().unwrap_or(replicas.main().mapped())
+            }
+
             /// Mapped bytes if it claims no space; 0 otherwise.
             pub(crate) fn thin_data(&self) -> Bytes {
-                if self.demand().thin { largest(self.replicas()) } else { Bytes(0) }
+                if self.demand().thin { self.mapped() } else { Bytes(0) }
             }
 
             /// Returns true while it is being deleted.
@@ -203,13 +209,4 @@ impl Snapshot {
             None => self.thin_data(),
         }
     }
-
-    pub(crate) fn mapped(&self) -> Bytes {
-        largest(self.replicas())
-    }
-}
-
-/// Mapped bytes of the largest in-sync replica.
-fn largest(replicas: ReplicaSet<'_>) -> Bytes {
-    replicas.members().map(ReplicaView::mapped).max().unwrap_or(replicas.main().mapped())
 }

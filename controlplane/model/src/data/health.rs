@@ -26,18 +26,14 @@ fn refresh_volume(volume: &mut Volume, nodes: &Nodes) -> bool {
     };
     let Some(representative) = representative(replication) else { return changed };
     let state = volume_state(volume, replication);
-    let observed = representative.internal.observed.as_ref().map(|observed| {
-        let unapplied = |member: &Replica| member.internal.observed.as_ref()?.shortfall.clone();
-        VolumeObserved {
-            size: observed.size.min(replication.served_size),
-            shortfall: unapplied(representative).or_else(|| replication.online_members().find_map(unapplied)),
-            paths: paths(replication, volume.epoch, |seen| &seen.paths),
-            rdma_paths: paths(replication, volume.epoch, |seen| &seen.rdma_paths),
-            portals: paths(replication, volume.epoch, |seen| &seen.portals),
-            replica: None,
-            integrity: None,
-            ..observed.clone()
-        }
+    let unapplied = |member: &Replica| member.internal.observed.as_ref()?.shortfall.clone();
+    let observed = common_report(representative).map(|observed| VolumeObserved {
+        size: observed.size.min(replication.served_size),
+        shortfall: unapplied(representative).or_else(|| replication.online_members().find_map(unapplied)),
+        paths: paths(replication, volume.epoch, |seen| &seen.paths),
+        rdma_paths: paths(replication, volume.epoch, |seen| &seen.rdma_paths),
+        portals: paths(replication, volume.epoch, |seen| &seen.portals),
+        ..observed
     });
     changed
         | update(&mut volume.placement, representative.placement.clone())
@@ -72,11 +68,7 @@ fn refresh_snapshot(snapshot: &mut Snapshot, nodes: &Nodes) -> bool {
         () if snapshot.taken_at.is_none() => VolumeState::Creating,
         () => gave_way.unwrap_or_else(|| representative.health.clone()).into(),
     };
-    let observed = representative.internal.observed.clone().map(|seen| VolumeObserved {
-        replica: None,
-        integrity: None,
-        ..seen
-    });
+    let observed = common_report(representative);
     changed
         | update(&mut snapshot.placement, representative.placement.clone())
         | update(&mut snapshot.observed, observed)
@@ -138,6 +130,11 @@ pub(super) fn update<T: PartialEq>(field: &mut T, value: T) -> bool {
 fn representative(replication: &Replication) -> Option<&Replica> {
     let rank = |replica: &&Replica| (!replica.role.is_member(), !replica.is_online(), replica.is_lost());
     replication.target_replica().or_else(|| replication.replicas.iter().min_by_key(rank))
+}
+
+/// Returns the report of a replica, without the parts that concern only that replica.
+fn common_report(replica: &Replica) -> Option<VolumeObserved> {
+    Some(VolumeObserved { replica: None, integrity: None, ..replica.internal.observed.clone()? })
 }
 
 fn refresh_replicas(replication: &mut Replication, epoch: Epoch, nodes: &Nodes) -> bool {
