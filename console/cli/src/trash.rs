@@ -80,15 +80,13 @@ async fn list(
     format: Format,
 ) -> anyhow::Result<()> {
     let retention = client.trash_retention().await?;
-    let trash = match place.map(|place| place.split_once('/').ok_or(place)) {
+    let trash = match place {
         None => client.trash().all().await?.items,
-        Some(Ok((node, pool))) => {
-            let (node, pools): (NodeName, [PoolName; 1]) = (node.parse()?, [pool.parse()?]);
-            lost_with(client, &node, Some(pools.as_slice())).await?
-        }
-        Some(Err(node)) => {
-            let node: NodeName = node.parse()?;
-            lost_with(client, &node, None).await?
+        Some(place) => {
+            let (node, pool) = place.split_once('/').unzip();
+            let node: NodeName = node.unwrap_or(place).parse()?;
+            let pool: Option<PoolName> = pool.map(str::parse).transpose()?;
+            lost_with(client, &node, pool.as_ref().map(std::slice::from_ref)).await?
         }
     };
     if format == Format::Json {

@@ -4,11 +4,11 @@
 //! must not be empty are `unnamed`. The control plane itself names every field.
 
 use crate::{
-    Attachments, Bytes, Cores, Epoch, InvalidName, Lifecycle, Liveness, Node, NodeObserved, NodeSpec,
-    Placement, PoolHealth, PoolObserved, Revision, RunningTime, Snapshot, Timestamp, TrashItem, Volume,
-    VolumeHealth, VolumeId, VolumeIdentity, VolumeObserved, VolumePolicy, VolumeSpec, VolumeState,
+    Attachments, Bytes, Cores, Epoch, InvalidName, Lifecycle, Node, NodeSpec, Placement, PoolHealth,
+    PoolObserved, Revision, RunningTime, Snapshot, Timestamp, TrashItem, Volume, VolumeHealth, VolumeId,
+    VolumeIdentity, VolumeObserved, VolumePolicy, VolumeSpec, VolumeState,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
@@ -117,31 +117,15 @@ impl Default for TrashItem {
 
 impl Default for Node {
     fn default() -> Self {
-        Self {
-            name: unnamed(),
-            uid: None,
-            spec: NodeSpec {
-                address: Ipv4Addr::UNSPECIFIED.into(),
-                listeners: Vec::new(),
-                pools: BTreeMap::new(),
-                cores: Cores::Count(1),
-                unschedulable: false,
-                unsafe_no_iommu: false,
-            },
-            binding: None,
-            abandoned: false,
-            abandoned_pools: BTreeSet::new(),
-            forgotten: Vec::new(),
-            drains: BTreeSet::new(),
-            pool_ids: BTreeMap::new(),
-            evacuations: BTreeMap::new(),
-            replacements: BTreeMap::new(),
-            observed: NodeObserved::default(),
-            liveness: Liveness::Never,
-            desired: Revision::default(),
-            created: Revision::default(),
-            modified: Revision::default(),
-        }
+        let spec = NodeSpec {
+            address: Ipv4Addr::UNSPECIFIED.into(),
+            listeners: Vec::new(),
+            pools: BTreeMap::new(),
+            cores: Cores::Count(1),
+            unschedulable: false,
+            unsafe_no_iommu: false,
+        };
+        Self::new(unnamed(), None, spec, Revision::default())
     }
 }
 

@@ -65,12 +65,11 @@ const WRITE_CACHES: &[&str] = &["WriteThrough", "Unsafe"];
 /// # Errors
 /// Advice for the user. The `spec` is then unchanged.
 pub fn set(spec: &mut Value, name: &str, text: &str) -> Result<bool, String> {
-    let flag = || text.parse::<bool>().map_err(|_| "write \"true\" or \"false\"");
     let text_if =
         |is_valid: bool, wanted: &str| is_valid.then(|| json!(text)).ok_or_else(|| format!("write {wanted}"));
     let (time, most) = (text.parse::<RunningTime>().ok(), Retention::MAX);
     match name {
-        "thin" | "encrypted" | "cache" | "checksums" => spec[name] = flag()?.into(),
+        "thin" | "encrypted" | "cache" | "checksums" => spec[name] = boolean(text)?.into(),
         "writeCache" => spec[name] = text_if(WRITE_CACHES.contains(&text), "WriteThrough or Unsafe")?,
         "scrubInterval" => {
             let is_valid = text == "never" || time.is_some_and(|time| (60_000..=most.0).contains(&time.0));
@@ -80,7 +79,7 @@ pub fn set(spec: &mut Value, name: &str, text: &str) -> Result<bool, String> {
             let wanted = format!("a time such as 90m, 24h or 7d, at most {most}, or 0 to keep nothing");
             spec[name] = text_if(time.is_some_and(|time| time <= most), &wanted)?;
         }
-        "followPod" => spec["replication"][name] = flag()?.into(),
+        "followPod" => spec["replication"][name] = boolean(text)?.into(),
         "spreadLabel" => spec["replication"][name] = text.into(),
         "rebuildBandwidth" => {
             let is_valid = Size::Text(text.to_owned()).bytes().is_ok();
@@ -100,6 +99,14 @@ pub fn set(spec: &mut Value, name: &str, text: &str) -> Result<bool, String> {
         _ => return Ok(false),
     }
     Ok(true)
+}
+
+/// Parses a class parameter or a flag that is true or false.
+///
+/// # Errors
+/// Advice for the user.
+pub fn boolean(text: &str) -> Result<bool, &'static str> {
+    text.parse().map_err(|_| "write \"true\" or \"false\"")
 }
 
 /// Returns true if a volume was made with the parameters that gave `asked`. A setting whose default may have

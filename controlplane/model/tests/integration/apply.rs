@@ -53,6 +53,19 @@ fn instance(n: u8) -> InstanceId {
     InstanceId::from_random(u128::from(n))
 }
 
+/// Member that composes the commands of a test.
+fn leader() -> Member {
+    Member {
+        id: MemberId::new(1).unwrap(),
+        disk: None,
+        replaces: None,
+        peer_address: String::new(),
+        api_address: String::new(),
+        supports: FeatureLevel::SUPPORTED,
+        version: String::new(),
+    }
+}
+
 fn node_spec(unschedulable: bool) -> NodeSpec {
     let disks = vec![DiskPath::new("/d").unwrap()];
     NodeSpec {

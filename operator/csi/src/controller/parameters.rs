@@ -81,9 +81,7 @@ impl Parameters {
     fn set(&mut self, spec: &mut Value, name: &str, value: &str) -> Result<(), String> {
         match name {
             ATTACH | AUTHENTICATION | TRANSPORT => (),
-            exposure::PARAMETER => {
-                self.expose_to_pods = value.parse().map_err(|_| "write \"true\" or \"false\"")?;
-            }
+            exposure::PARAMETER => self.expose_to_pods = settings::boolean(value)?,
             _ if attributes::NAMES.contains(&name) => self.attributes.set(name, value)?,
             _ if settings::set(spec, name, value)? => (),
             _ => return Err(format!("the known ones are {} and {SIDECAR_PREFIX}fstype", names().join(", "))),

@@ -136,16 +136,7 @@ impl Played {
         {
             spec.settings.checksums = spec.settings.checksums.or(Some(false));
         }
-        let me = Member {
-            id: MemberId::new(1).unwrap(),
-            disk: None,
-            replaces: None,
-            peer_address: String::new(),
-            api_address: String::new(),
-            supports: FeatureLevel::SUPPORTED,
-            version: String::new(),
-        };
-        let composed = self.state.compose(&me, &BTreeMap::new(), &mut self.random, &mutation)?;
+        let composed = self.state.compose(&leader(), &BTreeMap::new(), &mut self.random, &mutation)?;
         self.apply(composed.body)?;
         self.pass(0);
         Ok(())

@@ -423,16 +423,8 @@ fn an_unreadable_record_is_never_proposed_but_one_in_the_log_is_applied() {
     let record = r#"{"retentionMs":"7d"}"#;
     let request =
         basalt_model::Mutation::SetClaimRecord { name: name(1), uid: uid(1), record: record.into() };
-    let me = Member {
-        id: MemberId::new(1).unwrap(),
-        disk: None,
-        replaces: None,
-        peer_address: String::new(),
-        api_address: String::new(),
-        supports: FeatureLevel::SUPPORTED,
-        version: String::new(),
-    };
-    let composed = state.compose(&me, &BTreeMap::new(), &mut basalt_clock::SeededRandom::new(1), &request);
+    let composed =
+        state.compose(&leader(), &BTreeMap::new(), &mut basalt_clock::SeededRandom::new(1), &request);
     assert!(matches!(composed, Err(Refusal::OutOfRange { .. })), "{composed:?}");
     let logged = Body::SetClaimRecord { name: name(1), uid: uid(1), record: record.into() };
     assert!(apply(&mut state, logged).result.is_ok());
