@@ -1,6 +1,8 @@
 //! Annotations of shares, which the processes of two releases exchange during an upgrade.
 
-use basalt_crds::share::{REPORT_ANNOTATION, REQUEST_ANNOTATION, Report, Request, STATE_ANNOTATION, State};
+use basalt_crds::share::{
+    Cause, REPORT_ANNOTATION, REQUEST_ANNOTATION, Report, Request, STATE_ANNOTATION, State,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -15,4 +17,11 @@ fn stored_annotations_are_read_whole() {
     assert_round_trip::<Request>(&golden[REQUEST_ANNOTATION]);
     assert_round_trip::<State>(&golden[STATE_ANNOTATION]);
     assert_round_trip::<Report>(&golden[REPORT_ANNOTATION]);
+}
+
+#[test]
+fn the_kind_of_a_cause_is_stored() {
+    let golden: Value = serde_json::from_str(include_str!("../golden/share-cause-kind.json")).unwrap();
+    assert_eq!(State::deserialize(&golden).unwrap().cause, Cause::outdated());
+    assert_round_trip::<State>(&golden);
 }

@@ -254,6 +254,14 @@ fn the_fields_of_level_21_are_stored() {
 }
 
 #[test]
+fn the_claim_of_a_volume_is_stored() {
+    let mut state = full();
+    state.volumes[0].claim = Some("shop/db".to_owned());
+    assert_eq!(decode(include_bytes!("../../../tests/golden/desired-21-claim")).as_ref(), Ok(&state));
+    assert_eq!(decode(&encode(&state).unwrap()), Ok(state));
+}
+
+#[test]
 fn only_the_owner_may_read_the_state() {
     let directory = tempfile::tempdir().unwrap();
     let left = File::create(directory.path().join("desired.new")).unwrap();
