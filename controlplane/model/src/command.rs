@@ -2,6 +2,7 @@
 //! are applied.
 
 mod levels;
+mod member;
 
 use crate::data::{
     AttachmentChange, KeepReservation, LinkKey, RepairPolicy, RevertRequest, Volume, VolumeIdentity,
@@ -18,7 +19,6 @@ use crate::nodes::{
 use crate::old_levels;
 use crate::placement::BalanceRequest;
 use crate::scheduler::{Actions, Decision};
-use crate::state::Member;
 use crate::trash::TrashObserved;
 use basalt_desired::SpaceReport;
 use basalt_ids::KeyId;
@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 pub use self::levels::FeatureLevel;
+pub use self::member::Member;
 pub use crate::data::VolumeChange;
 
 /// Entry of the replicated log: one change to the state.

@@ -6,7 +6,7 @@ use crate::data::{
 };
 use crate::encoding::{DecodeError, EncodeError, Stored, document, encode};
 use crate::ids::{
-    ClusterId, DiskId, Epoch, Incarnation, MemberId, NodeName, RequestId, Revision, SnapshotName, VolumeId,
+    ClusterId, Epoch, Incarnation, MemberId, NodeName, RequestId, Revision, SnapshotName, VolumeId,
     VolumeName,
 };
 use crate::keys::{Key, Keys};
@@ -19,6 +19,8 @@ use basalt_desired::Reservation;
 use basalt_ids::{KeyId, WrappedKey};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+
+pub use crate::command::Member;
 
 /// State of the cluster. Equal on all members at the same revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,41 +49,6 @@ pub struct State {
     /// Index of the requests by revision.
     #[serde(skip)]
     pub(crate) expiry: BTreeMap<Revision, RequestId>,
-}
-
-/// A member of the raft group, as the others reach it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
-    /// Id.
-    pub id: MemberId,
-    /// The disk that it is bound to; `None` until it first announced itself. It joins the group only after
-    /// that.
-    pub disk: Option<DiskId>,
-    /// The member that it replaces once it has caught up.
-    pub replaces: Option<MemberId>,
-    /// Address for the other members: `host:port`.
-    pub peer_address: String,
-    /// Address for clients and daemons: `host:port`.
-    pub api_address: String,
-    /// The highest feature level that it supports.
-    pub supports: FeatureLevel,
-    /// Version of its program.
-    pub version: String,
-}
-
-impl Member {
-    /// Returns the refusal if one of these members has an address of this one. A member may have those of the
-    /// one that it replaces.
-    pub fn address_taken<'a>(&self, others: impl IntoIterator<Item = &'a Member>) -> Option<Refusal> {
-        let ours = [&self.peer_address, &self.api_address];
-        others.into_iter().filter(|other| other.id != self.id && Some(other.id) != self.replaces).find_map(
-            |other| {
-                let theirs = [&other.peer_address, &other.api_address];
-                let taken = ours.into_iter().find(|address| theirs.contains(address))?;
-                Some(Refusal::AddressTaken { address: taken.clone(), member: other.id })
-            },
-        )
-    }
 }
 
 /// Outcome of a request, kept for [`State::REQUEST_WINDOW`].
