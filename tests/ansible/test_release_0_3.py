@@ -7,7 +7,12 @@ from unittest.mock import Mock
 import pytest
 from ansible_collections.basalt.storage.plugins.module_utils import kube_pods, standalone, standalone_drain
 from ansible_collections.basalt.storage.plugins.module_utils.kube import KubeError
-from ansible_collections.basalt.storage.plugins.modules import basalt_info, kube_remove, standalone_smoke_test
+from ansible_collections.basalt.storage.plugins.modules import (
+    basalt_info,
+    basalt_volume,
+    kube_remove,
+    standalone_smoke_test,
+)
 
 from test_claims import answering
 
@@ -15,6 +20,7 @@ CLUSTER, POOL = (str(uuid.UUID(int=number)) for number in (1, 2))
 OWNED = f"basaltd: /d is a disk of the pool {POOL} of cluster {CLUSTER}; if all of that may be lost: ..."
 CACHE = "basaltd: /d holds the cache of a Basalt pool; if that may be lost, wipe it: ..."
 IN_USE = "basaltd: /d: the disk is in use: by another process or another pool of this process"
+A, B = "nqn.2026-01.example:a", "nqn.2026-01.example:b"
 
 
 def unknown(flag):
@@ -107,3 +113,45 @@ def test_a_removal_finds_the_trash_and_discards_it_on_request(monkeypatch):
     with pytest.raises(KubeError, match="the trash of volume here, which"):
         kube_remove.check_trash(kube, "n", "p")
     assert standalone.ask("delete", "node", "n", "--discard-trash") == answer
+
+
+def cli_with_volume(hosts, exists=True):
+    """Returns a program whose volume `v` has these hosts. Its results have no `hosts` of their own."""
+    volume, spec = {"name": "v", "allowedHosts": hosts}, {"allowedHosts": hosts}
+    result = {"before": spec if exists else None, "after": spec, "object": volume}
+    cli = Mock(module=Mock(check_mode=False, fail_json=Mock(side_effect=RuntimeError)))
+    cli.find.return_value = volume if exists else None
+    cli.apply.return_value = {"changed": not exists, "results": [dict(result)]}
+    cli.on_object.return_value = {"changed": False, "results": [dict(result)]}
+    return cli
+
+
+def set_hosts(cli, hosts, mode):
+    options = {"name": "v", "allowed_hosts": hosts, "allowed_hosts_mode": mode, "allow_removal": True}
+    return basalt_volume.converge(cli, dict.fromkeys(basalt_volume.ARGUMENTS) | options)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "mode", "flags", "after"),
+    [
+        ([A, B], "exact", [f"--allow-host={A}", f"--allow-host={B}"], [A, B]),
+        ([A], "exact", [f"--allow-host={A}", f"--deny-host={B}"], [A]),
+        ([A], "add", [f"--allow-host={A}"], [A, B]),
+        ([A], "remove", [f"--deny-host={A}"], [B]),
+    ],
+)
+def test_a_volume_keeps_and_loses_its_hosts(hosts, mode, flags, after):
+    cli = cli_with_volume([A, B])
+    diff = set_hosts(cli, hosts, mode)["results"][0]["diff"]
+    cli.on_object.assert_called_once_with("change", "volume", "--spec={}", *flags)
+    assert diff == {"before": {"hosts": [A, B]}, "after": {"hosts": after}}
+
+
+@pytest.mark.parametrize(("entry", "exists"), [(B, True), (f"{A}@192.0.2.1", True), (B, False)])
+def test_no_host_is_admitted_without_its_key_or_address(entry, exists):
+    cli = cli_with_volume([A] if exists else [], exists)
+    with pytest.raises(RuntimeError):
+        set_hosts(cli, [entry], "add")
+    failure = cli.module.fail_json.call_args.kwargs
+    assert failure["msg"].startswith(f"{entry} got no access") and "upgrade the cluster" in failure["msg"]
+    assert (failure["changed"], cli.on_object.called) == (not exists, False)

@@ -45,6 +45,20 @@ def hosts_of(volume: Json) -> list[str]:
     return list(volume["hosts"] if "hosts" in volume else volume["allowedHosts"])
 
 
+def admission_refusal(volume: Json, entries: list[str]) -> str | None:
+    """Returns why the program that has shown `volume` must not get these entries of `allowed_hosts`.
+
+    Its `--allow-host` gives no key, and takes `NAME@ADDRESS` for a name. A listed host stays as it is.
+    """
+    new = [] if "hosts" in volume else [it for it in entries if it not in volume["allowedHosts"]]
+    if not new:
+        return None
+    return (
+        f"{', '.join(new)} got no access to volume {volume['name']}, because the programs of 0.3.0 give a"
+        " host no key and bind it to no address: upgrade the cluster, or use the collection of 0.3.0"
+    )
+
+
 def login_flags(volume: Json, host: str) -> list[str]:
     """Returns the flags with which `verify` connects as an allowed host. Later releases make a login."""
     return [] if "hosts" in volume else [f"--host-nqn={host}"]

@@ -220,6 +220,7 @@ spec:
 import json
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.basalt.storage.plugins.module_utils import release_0_3
 from ansible_collections.basalt.storage.plugins.module_utils.cli import (
     OBJECT_ARGUMENTS,
     Cli,
@@ -289,7 +290,7 @@ def converge(cli: Cli, options: Json) -> Json:
     if hosts is None:
         return cli.apply("Volume", spec)
     present = cli.find("volume", options["name"])
-    before, named = present["hosts"] if present else [], set(map(name_of, hosts))
+    before, named = release_0_3.hosts_of(present) if present else [], set(map(name_of, hosts))
     allowed = [] if mode == "remove" else hosts
     denied = [it for it in before if mode != "add" and (name_of(it) in named) == (mode == "remove")]
     if denied and mode == "exact" and "*" not in hosts and not options["allow_removal"]:
@@ -300,11 +301,16 @@ def converge(cli: Cli, options: Json) -> Json:
     # The program edits the hosts in its turn, so that tasks of other hosts lose nothing. Only `apply` creates
     # the volume, and guards the replicas.
     applied = cli.apply("Volume", spec, dry_run=present is not None)
+    first = applied["results"][0]
+    volume = present or first["object"]
+    if volume and (refusal := release_0_3.admission_refusal(volume, allowed)):
+        cli.module.fail_json(msg=refusal, changed=applied["changed"] and not present)
     flags = [f"--spec={json.dumps(spec)}", *(f"--allow-host={host}" for host in allowed)]
     verb = "create" if present is None and cli.module.check_mode else "change"
     answer = cli.on_object(verb, "volume", *flags, *(f"--deny-host={host}" for host in denied))
-    first, result = applied["results"][0], answer["results"][0]
-    after = [it["host"] for it in result["hosts"]] if "hosts" in result else before
+    result = answer["results"][0]
+    kept = [it for it in before if it not in denied]
+    after = [it["host"] for it in result["hosts"]] if "hosts" in result else kept
     # Like any creation, this one shows no defaults of the cluster, which check mode cannot know.
     result["before"] = first["before"]
     if not present:
