@@ -25,6 +25,8 @@ const FAIL_FAST: Duration = Duration::from_secs(1);
 const CALL_DEADLINE: Duration = Duration::from_secs(5);
 /// Deadline of one try with one member.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which a query that waits for the cache checks that the control plane still answers.
+const CACHE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns a client with the operator's deadlines.
 ///
@@ -74,6 +76,22 @@ impl Members {
         };
         answer
     }
+
+    /// Waits until the cache is complete, which `read` shows by an answer. A list in its place would be made
+    /// once for each node. The wait fails when the control plane stops answering, so that statuses show the
+    /// outage.
+    async fn cached<T>(&self, read: impl Fn() -> Option<T>) -> Result<T, ControlPlaneError> {
+        loop {
+            // The future is made first, because the cache may become complete right after the read.
+            let synced = self.watch_cache.synced();
+            if let Some(found) = read() {
+                return Ok(found);
+            }
+            if tokio::time::timeout(CACHE_PROBE_INTERVAL, synced).await.is_err() {
+                self.call(self.client.cluster_status()).await?;
+            }
+        }
+    }
 }
 
 impl ControlPlane for Members {
@@ -94,13 +112,7 @@ impl ControlPlane for Members {
     }
 
     async fn volumes_on(&self, node: &NodeName) -> Result<Vec<Volume>, ControlPlaneError> {
-        if let Some(volumes) = self.watch_cache.volumes_on(node) {
-            return Ok(volumes);
-        }
-        let mut volumes = self.call(self.client.volumes().all()).await?.items;
-        volumes.retain(|volume| volume.placements().any(|at| at.node == *node));
-        volumes.sort_by_key(|volume| volume.id);
-        Ok(volumes)
+        self.cached(|| self.watch_cache.volumes_on(node)).await
     }
 
     async fn volume(&self, name: &VolumeName) -> Result<Option<Volume>, ControlPlaneError> {
@@ -120,13 +132,7 @@ impl ControlPlane for Members {
     }
 
     async fn snapshots_on(&self, node: &NodeName) -> Result<Vec<Snapshot>, ControlPlaneError> {
-        if let Some(snapshots) = self.watch_cache.snapshots_on(node) {
-            return Ok(snapshots);
-        }
-        let mut snapshots = self.call(self.client.snapshots().all()).await?.items;
-        snapshots.retain(|snapshot| snapshot.placements().any(|at| at.node == *node));
-        snapshots.sort_by_key(|snapshot| snapshot.id);
-        Ok(snapshots)
+        self.cached(|| self.watch_cache.snapshots_on(node)).await
     }
 
     async fn trashed(&self, id: VolumeId) -> Result<Option<TrashItem>, ControlPlaneError> {
@@ -208,7 +214,49 @@ fn lack(error: &ClientError) -> RejectionKind {
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+
+    use basalt_client::Event;
+    use basalt_identity::{Identity, Role};
+    use basalt_model::Revision;
+    use futures::FutureExt as _;
+
     use super::*;
+
+    /// Returns a control plane with an empty cache, and the socket of its only member, which never answers.
+    fn silent() -> (Members, TcpListener) {
+        let member = TcpListener::bind("127.0.0.1:0").unwrap();
+        let security = Security::Plaintext(Identity::new("cluster", Role::Cli, "cli").unwrap());
+        let timeout = Duration::from_millis(20);
+        let config = ClientConfig {
+            deadline: timeout,
+            attempt_timeout: timeout,
+            ..ClientConfig::new(vec![member.local_addr().unwrap().to_string()], security)
+        };
+        (Members::new(Client::new(config).unwrap(), Arc::default()), member)
+    }
+
+    #[tokio::test]
+    async fn a_node_waits_for_the_cache_and_needs_no_list() {
+        let (members, _member) = silent();
+        let node = NodeName::new("n").unwrap();
+        let (mut volumes, mut snapshots) =
+            (Box::pin(members.volumes_on(&node)), Box::pin(members.snapshots_on(&node)));
+        assert!(volumes.as_mut().now_or_never().is_none());
+        assert!(snapshots.as_mut().now_or_never().is_none());
+
+        members.watch_cache.take(&Event::Synced(Revision(1)));
+        assert!(matches!(volumes.now_or_never(), Some(Ok(found)) if found.is_empty()));
+        assert!(matches!(snapshots.now_or_never(), Some(Ok(found)) if found.is_empty()));
+    }
+
+    #[tokio::test]
+    async fn an_outage_ends_the_wait_for_the_cache() {
+        let (members, _member) = silent();
+        let node = NodeName::new("n").unwrap();
+        let answer = tokio::time::timeout(Duration::from_secs(60), members.volumes_on(&node)).await;
+        assert!(matches!(answer, Ok(Err(ControlPlaneError::Unavailable { .. }))), "{answer:?}");
+    }
 
     #[test]
     fn a_topology_that_selects_no_pool_is_told_from_a_lack_of_room() {

@@ -8,11 +8,14 @@ use basalt_model::{
     Lifecycle, Node, NodeName, Placement, Snapshot, SnapshotName, Volume, VolumeId, VolumeName,
 };
 use basalt_plan::backup::Records;
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
 
 /// A copy of the control plane's volumes and snapshots, which may lag.
 #[derive(Debug, Default)]
 pub struct WatchCache {
     contents: Mutex<Contents>,
+    synced: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -93,6 +96,11 @@ impl WatchCache {
         complete.then(|| reader(Records { nodes, volumes, snapshots }))
     }
 
+    /// Returns a future that resolves at the first [`Event::Synced`] after this call.
+    pub(crate) fn synced(&self) -> Notified<'_> {
+        self.synced.notified()
+    }
+
     /// Applies an event, and returns the objects that it concerns.
     pub fn take(&self, event: &Event) -> Touched {
         let mut touched = Touched::default();
@@ -148,6 +156,7 @@ impl WatchCache {
             }
             Event::Synced(_) => {
                 contents.complete = true;
+                self.synced.notify_waiters();
                 // Objects of these names can be told now what is there for them.
                 touched.volumes.extend(contents.released_volumes.keys().map(ToString::to_string));
                 touched.snapshots.extend(contents.released_snapshots.keys().map(ToString::to_string));
