@@ -4,6 +4,9 @@
 //! Kubernetes does not schedule a pod while the estimate is too small, whereas `CreateVolume` checks again.
 //! So the estimate errs on the high side.
 
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use basalt_crds::StorageNode;
 use basalt_crds::cache::Cache;
 use basalt_crds::storage_node::{Pool, PoolState, PoolStatus};
@@ -14,6 +17,7 @@ use basalt_model::{
 };
 use kube::Api;
 use kube::api::ListParams;
+use tokio::sync::Mutex;
 use tonic::Status;
 
 use super::Call;
@@ -22,8 +26,42 @@ use super::size::{MIB, bytes};
 use crate::errors::apiserver;
 use crate::{signed, v1};
 
+/// Time for which a list of the nodes answers further calls. It is short, because the provisioner keeps each
+/// answer for a minute.
+const LIST_AGE_MAX: Duration = Duration::from_secs(2);
+
+/// All StorageNodes, each with its zone in its specification.
+type Nodes = Arc<[StorageNode]>;
+
+/// Cache of the StorageNodes. The provisioner asks for each node and class, and those calls share a list.
+#[derive(Default)]
+pub(super) struct NodeCache {
+    /// The last list, and the time at which it arrived.
+    last: Mutex<Option<(Instant, Nodes)>>,
+}
+
+impl NodeCache {
+    /// Returns the nodes for a call that came at `asked`. Calls that come during a list wait for that list.
+    async fn get(&self, kube: kube::Client, asked: Instant) -> Result<Nodes, Status> {
+        let mut last = self.last.lock().await;
+        if let Some((listed, nodes)) = &*last
+            && asked < *listed + LIST_AGE_MAX
+        {
+            return Ok(Arc::clone(nodes));
+        }
+        // The apiserver answers from its own cache.
+        let cached = ListParams::default().match_any();
+        let mut nodes = Api::<StorageNode>::all(kube).list(&cached).await.map_err(apiserver)?.items;
+        nodes.iter_mut().for_each(|node| node.spec = node.zoned_spec());
+        let nodes: Nodes = nodes.into();
+        *last = Some((Instant::now(), Arc::clone(&nodes)));
+        Ok(nodes)
+    }
+}
+
 pub(super) async fn get(
     call: Call,
+    cache: &NodeCache,
     request: v1::GetCapacityRequest,
 ) -> Result<v1::GetCapacityResponse, Status> {
     // Only `CreateVolume` can tell the claim's owner what is wrong with its class.
@@ -32,10 +70,7 @@ pub(super) async fn get(
     };
     let thin = parameters.thin.unwrap_or(call.defaults.thin);
     let replicas = parameters.replicas_or(call.defaults.replicas).unwrap_or(VolumeSpec::REPLICAS_DEFAULT);
-    // From the apiserver's cache: the provisioner asks once for each node and class.
-    let cached = ListParams::default().match_any();
-    let mut nodes = Api::<StorageNode>::all(call.kube).list(&cached).await.map_err(apiserver)?.items;
-    nodes.iter_mut().for_each(|node| node.spec = node.zoned_spec());
+    let nodes = cache.get(call.kube, Instant::now()).await?;
     let topology = parameters.spec.topology.clone().unwrap_or_default();
     let pools = |node| {
         eligible_pools(node, &topology)
@@ -122,9 +157,38 @@ fn free(pool: &Pool, status: &PoolStatus, thin: bool, checksums: bool) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use kube::client::Body;
     use serde_json::{from_value, json};
 
     use super::*;
+    use crate::controller::{Defaults, Service};
+    use crate::v1::controller_server::Controller as _;
+
+    #[tokio::test]
+    async fn calls_share_one_list_until_it_is_old() {
+        let lists = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&lists);
+        let server = tower::service_fn(move |_: http::Request<Body>| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            let list = json!({"apiVersion": "v1", "kind": "List", "metadata": {}, "items": []});
+            async move { Ok::<_, Infallible>(http::Response::new(Body::from(list.to_string().into_bytes()))) }
+        });
+        let kube = kube::Client::new(server, "default");
+        let service = Service::new(kube.clone(), Defaults { thin: false, replicas: None });
+
+        let calls =
+            (0..20).map(|_| service.get_capacity(tonic::Request::new(v1::GetCapacityRequest::default())));
+        for answer in futures::future::join_all(calls).await {
+            assert_eq!(answer.unwrap().into_inner().available_capacity, 0);
+        }
+        assert_eq!(lists.load(Ordering::Relaxed), 1);
+
+        service.nodes.get(kube, Instant::now() + LIST_AGE_MAX).await.unwrap();
+        assert_eq!(lists.load(Ordering::Relaxed), 2);
+    }
 
     #[test]
     fn the_largest_thick_volume_leaves_room_for_its_checksums() {

@@ -21,7 +21,7 @@ use crate::v1::group_controller_service_capability::{Rpc, Type, rpc};
 
 /// Returns the group controller service.
 pub fn group_service(kube: kube::Client, defaults: Defaults) -> GroupControllerServer<impl GroupController> {
-    GroupControllerServer::new(Service { kube, defaults })
+    GroupControllerServer::new(Service::new(kube, defaults))
 }
 
 #[tonic::async_trait]

@@ -1,8 +1,8 @@
 //! The controller service: CSI calls as changes of `Volume` and `Snapshot` objects.
 //!
-//! The service has no state and no lock. A call reads an object, writes it with its resourceVersion as the
-//! precondition, and waits for the operator's status. So any call can be cut short and repeated, also by
-//! another process.
+//! No change depends on state or a lock in this process. A call reads an object, writes it with its
+//! resourceVersion as the precondition, and waits for the operator's status. So any call can be cut short and
+//! repeated, also by another process.
 
 mod attributes;
 mod backups;
@@ -49,7 +49,7 @@ pub const REPLICAS: std::ops::RangeInclusive<u8> = 1..=3;
 
 /// Returns the controller service.
 pub fn service(kube: kube::Client, defaults: Defaults) -> ControllerServer<impl Controller> {
-    ControllerServer::new(Service { kube, defaults })
+    ControllerServer::new(Service::new(kube, defaults))
 }
 
 /// Labels the objects of earlier versions so that Velero does not back them up. Retries until that is done.
@@ -67,6 +67,7 @@ pub async fn label_old_objects(kube: kube::Client) {
 struct Service {
     kube: kube::Client,
     defaults: Defaults,
+    nodes: capacity::NodeCache,
 }
 
 /// Context of one call.
@@ -82,6 +83,10 @@ struct Call {
 type Answer<T> = Result<Response<T>, Status>;
 
 impl Service {
+    fn new(kube: kube::Client, defaults: Defaults) -> Self {
+        Self { kube, defaults, nodes: capacity::NodeCache::default() }
+    }
+
     async fn answer<In, Out, F>(
         &self,
         request: Request<In>,
@@ -216,7 +221,7 @@ impl Controller for Service {
         &self,
         request: Request<v1::GetCapacityRequest>,
     ) -> Answer<v1::GetCapacityResponse> {
-        self.answer(request, capacity::get).await
+        self.answer(request, |call, request| capacity::get(call, &self.nodes, request)).await
     }
 
     async fn create_snapshot(
