@@ -235,14 +235,14 @@ fn take_out<K: Ord>(index: &mut BTreeMap<K, BTreeSet<VolumeId>>, key: &K, id: Vo
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use basalt_model::{
         Bytes, Epoch, PoolName, Revision, Timestamp, VolumeIdentity, VolumeSpec, VolumeState,
     };
 
     use super::*;
 
-    fn volume(number: u128, node: &str) -> Volume {
+    pub(crate) fn volume(number: u128, node: &str) -> Volume {
         let id = VolumeId::from_random(number);
         Volume {
             key: None,

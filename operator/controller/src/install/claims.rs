@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use basalt_client::{Client, ClientError};
 use basalt_crds::{CLAIM_ANNOTATION, MOVE_LABEL, Volume};
-use basalt_model::{Lifecycle, Mutation};
+use basalt_model::{Lifecycle, Mutation, Volume as StoredVolume, VolumeId};
 use basalt_plan::claim_record::{Binding, ClaimRecord, VolumeSettings};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -21,13 +21,16 @@ use kube_runtime::watcher::Event;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use super::{Objects, follow};
 
-/// Least time between two rounds, each of which lists all volumes.
+/// Least time between two rounds.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Time between two rounds while no object changes. A recovery may have cost the control plane its records.
+/// Time between two rounds that check all records. A recovery may have cost the control plane its records.
 const REFRESH: Duration = Duration::from_secs(60);
+/// Most volumes that a round reads one by one. A round with more changed records lists all volumes.
+const READS_MAX: usize = 256;
 /// Deadline of the write of one annotation. After it, the round leaves the remaining ones to the next.
 const DEADLINE: Duration = Duration::from_secs(10);
 
@@ -43,7 +46,7 @@ type Labels = BTreeMap<String, String>;
 type Records = BTreeMap<String, (VolumeSettings, Option<Binding>, Option<Labels>)>;
 
 /// Keeps the records up to date. Never returns.
-pub(super) async fn run(objects: &Objects, clients: watch::Receiver<Option<Client>>) {
+pub(super) async fn run(objects: &Objects, mut clients: watch::Receiver<Option<Client>>) {
     let (owners, users, changed) = (Parts::default(), Parts::default(), Notify::new());
     let (claims, labels) = (Parts::default(), |claim: &PersistentVolumeClaim| Some(claim.labels().clone()));
     let owner =
@@ -54,13 +57,26 @@ pub(super) async fn run(objects: &Objects, clients: watch::Receiver<Option<Clien
         unbound.borrow_mut().insert(volume);
         changed.notify_one();
     };
+    // Ids whose Volume has gone since the last round. The next owner starts without a record.
+    let disowned = RefCell::new(Vec::<String>::new());
+    let disown = |(id, _): Owner| disowned.borrow_mut().push(id);
     let writing = async {
+        let (mut confirmed, mut refresh_at) = (Records::new(), Instant::now());
         loop {
-            let (mut due, client) = (unbound.take(), clients.borrow().clone());
+            // A new client may reach members that were recovered.
+            if refresh_at <= Instant::now() || clients.has_changed().unwrap_or(false) {
+                confirmed.clear();
+                refresh_at = Instant::now() + REFRESH;
+            }
+            for id in disowned.take() {
+                confirmed.remove(&id);
+            }
+            let (mut due, client) = (unbound.take(), clients.borrow_and_update().clone());
             let records = records(&owners.borrow(), &users.borrow(), &claims.borrow(), &due);
+            let changes = unconfirmed(records, &mut confirmed);
             let is_done = match client {
-                _ if records.is_empty() => true,
-                Some(client) => write(&client, &records)
+                _ if changes.is_empty() => true,
+                Some(client) => write(&client, changes, &mut confirmed)
                     .await
                     .inspect_err(|error| tracing::debug!(%error, "claims are not recorded yet"))
                     .is_ok(),
@@ -74,13 +90,13 @@ pub(super) async fn run(objects: &Objects, clients: watch::Receiver<Option<Clien
             if is_done {
                 tokio::select! {
                     () = changed.notified() => (),
-                    () = tokio::time::sleep(REFRESH) => (),
+                    () = tokio::time::sleep_until(refresh_at) => (),
                 }
             }
         }
     };
     tokio::join!(
-        keep::<Volume, _>(objects, &owners, owner, drop, &changed),
+        keep::<Volume, _>(objects, &owners, owner, disown, &changed),
         keep::<PersistentVolume, _>(objects, &users, Binding::of, unbind, &changed),
         keep::<PersistentVolumeClaim, _>(objects, &claims, labels, drop, &changed),
         writing,
@@ -179,21 +195,40 @@ async fn annotate(objects: &Objects, claims: BTreeMap<String, String>) {
     }
 }
 
-/// Stores the records that differ.
-async fn write(client: &Client, records: &Records) -> Result<(), ClientError> {
-    for volume in client.volumes().all().await?.items {
-        let Some((settings, binding, labels)) = records.get(&volume.id.to_string()).cloned() else {
-            continue;
-        };
+/// Returns the records that differ from the confirmed ones, and forgets each confirmation that is outdated.
+fn unconfirmed(mut records: Records, confirmed: &mut Records) -> Records {
+    confirmed.retain(|id, parts| records.get(id) == Some(&*parts));
+    records.retain(|id, _| !confirmed.contains_key(id));
+    records
+}
+
+/// Stores the records that differ, and adds those that were stored already to `confirmed`. A record that is
+/// written now is read again in the next round, because the Volume's own loop writes the same text.
+async fn write(
+    control: &impl Volumes,
+    mut records: Records,
+    confirmed: &mut Records,
+) -> Result<(), ClientError> {
+    let mut volumes = Vec::new();
+    if confirmed.is_empty() || records.len() > READS_MAX {
+        volumes = control.read_all().await?;
+    } else {
+        for id in records.keys().filter_map(|id| id.parse::<VolumeId>().ok()) {
+            volumes.extend(control.read(id).await?);
+        }
+    }
+    for volume in volumes.into_iter().filter(|volume| volume.lifecycle == Lifecycle::Active) {
+        let Some((id, parts)) = records.remove_entry(&volume.id.to_string()) else { continue };
+        let (settings, binding, labels) = parts.clone();
         let claim_labels = labels.unwrap_or_else(|| ClaimRecord::of(&volume).claim_labels);
         let record = ClaimRecord { volume: settings, binding, claim_labels, is_plain: false }.encode();
-        let is_stored = volume.claim_record.as_ref().is_some_and(|it| it.as_str() == record);
-        if volume.lifecycle != Lifecycle::Active || is_stored {
+        if volume.claim_record.as_ref().is_some_and(|it| it.as_str() == record) {
+            confirmed.insert(id, parts);
             continue;
         }
         let change = Mutation::SetClaimRecord { name: volume.name.clone(), uid: volume.uid, record };
-        match client.change_once(&change).await {
-            Ok(_) => (),
+        match control.store(&change).await {
+            Ok(()) => (),
             Err(error @ ClientError::Unavailable { .. }) => return Err(error),
             Err(error) => {
                 tracing::warn!(volume = %volume.name, %error, "the claim of a volume was not recorded")
@@ -203,9 +238,98 @@ async fn write(client: &Client, records: &Records) -> Result<(), ClientError> {
     Ok(())
 }
 
+/// Calls of a round to the control plane.
+trait Volumes {
+    async fn read_all(&self) -> Result<Vec<StoredVolume>, ClientError>;
+    async fn read(&self, id: VolumeId) -> Result<Option<StoredVolume>, ClientError>;
+    async fn store(&self, change: &Mutation) -> Result<(), ClientError>;
+}
+
+impl Volumes for Client {
+    async fn read_all(&self) -> Result<Vec<StoredVolume>, ClientError> {
+        Ok(self.volumes().all().await?.items)
+    }
+
+    async fn read(&self, id: VolumeId) -> Result<Option<StoredVolume>, ClientError> {
+        self.get_volume_by_id(id).await
+    }
+
+    async fn store(&self, change: &Mutation) -> Result<(), ClientError> {
+        self.change_once(change).await.map(drop)
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use basalt_model::RecordedClaim;
+
     use super::*;
+    use crate::watch_cache::tests::volume;
+
+    /// Control plane that counts its lists, reads and writes.
+    struct Counting {
+        volumes: RefCell<Vec<StoredVolume>>,
+        calls: RefCell<[usize; 3]>,
+    }
+
+    impl Volumes for Counting {
+        async fn read_all(&self) -> Result<Vec<StoredVolume>, ClientError> {
+            self.calls.borrow_mut()[0] += 1;
+            Ok(self.volumes.borrow().clone())
+        }
+
+        async fn read(&self, id: VolumeId) -> Result<Option<StoredVolume>, ClientError> {
+            self.calls.borrow_mut()[1] += 1;
+            Ok(self.volumes.borrow().iter().find(|it| it.id == id).cloned())
+        }
+
+        async fn store(&self, change: &Mutation) -> Result<(), ClientError> {
+            self.calls.borrow_mut()[2] += 1;
+            let Mutation::SetClaimRecord { name, record, .. } = change else { panic!("{change:?}") };
+            let mut volumes = self.volumes.borrow_mut();
+            let stored = volumes.iter_mut().find(|it| it.name == *name).unwrap();
+            stored.claim_record = Some(RecordedClaim::parse(record.clone()).unwrap());
+            Ok(())
+        }
+    }
+
+    /// Plays a round, and returns the numbers of its lists, reads and writes.
+    async fn round(control: &Counting, records: &Records, confirmed: &mut Records) -> [usize; 3] {
+        let changes = unconfirmed(records.clone(), confirmed);
+        write(control, changes, confirmed).await.unwrap();
+        control.calls.take()
+    }
+
+    fn relabel(records: &mut Records, count: usize, value: &str) {
+        for (_, _, labels) in records.values_mut().take(count) {
+            *labels = Some(Labels::from([("tier".to_owned(), value.to_owned())]));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_round_reads_only_the_volumes_whose_records_have_changed() {
+        let volumes: Vec<StoredVolume> = (1..=300).map(|number| volume(number, "n")).collect();
+        let mut records: Records =
+            volumes.iter().map(|it| (it.id.to_string(), (VolumeSettings::default(), None, None))).collect();
+        let control = Counting { volumes: RefCell::new(volumes), calls: RefCell::default() };
+        let mut confirmed = Records::new();
+        assert_eq!(round(&control, &records, &mut confirmed).await, [1, 0, 300]);
+        assert_eq!(round(&control, &records, &mut confirmed).await, [1, 0, 0]);
+
+        relabel(&mut records, 1, "gold");
+        for expected in [[0, 1, 1], [0, 1, 0], [0, 0, 0]] {
+            assert_eq!(round(&control, &records, &mut confirmed).await, expected);
+        }
+
+        // A refresh finds a record that the control plane has lost.
+        control.volumes.borrow_mut()[7].claim_record = None;
+        confirmed.clear();
+        assert_eq!(round(&control, &records, &mut confirmed).await, [1, 0, 1]);
+        assert_eq!(round(&control, &records, &mut confirmed).await, [0, 1, 0]);
+
+        relabel(&mut records, READS_MAX + 1, "silver");
+        assert_eq!(round(&control, &records, &mut confirmed).await, [1, 0, READS_MAX + 1]);
+    }
 
     /// Returns the claim that a volume with this annotation gets, while it is bound to these claims.
     fn renamed(annotation: Option<&str>, bound: &[&str]) -> Option<String> {
