@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 
 use crate::events::Recorder;
 use crate::leadership::{Leadership, LeadershipLost};
+use crate::pages;
 
 /// Pause between two passes while no pod is leaving.
 const IDLE_PAUSE: Duration = Duration::from_secs(10);
@@ -71,7 +72,7 @@ impl DeadNodes {
     /// # Errors
     /// A failed read. A failed step is only logged, so that it holds no other pod back.
     pub async fn pass(&self) -> Result<usize, kube::Error> {
-        let nodes = Api::<Node>::all(self.kube.clone()).list(&ListParams::default()).await?.items;
+        let nodes = pages::all(Api::<Node>::all(self.kube.clone())).await?;
         let mut steps = 0;
         for node in dead(&nodes, Timestamp::now()) {
             let name = node.name_any();
@@ -103,7 +104,7 @@ impl DeadNodes {
         if volumes.is_empty() {
             return Ok(Default::default());
         }
-        let all = Api::<VolumeAttachment>::all(self.kube.clone()).list(&ListParams::default()).await?;
+        let all = pages::all(Api::<VolumeAttachment>::all(self.kube.clone())).await?;
         let attachments = all.into_iter().filter_map(|attachment| {
             let claim =
                 claim_by_persistent_volume.get(attachment.spec.source.persistent_volume_name.as_ref()?)?;

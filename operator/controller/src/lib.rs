@@ -24,6 +24,7 @@ pub mod managed;
 pub mod meters;
 pub mod operator;
 mod overwritten;
+mod pages;
 mod problems;
 pub mod proofs;
 pub mod quiesce;

@@ -6,7 +6,7 @@ use basalt_client::ClientError;
 use basalt_crds::{GROUP, Snapshot, StorageNode, VERSION, Volume};
 use basalt_problems::{Counts, KINDS, Object, Observed, Records, read_members, read_operations};
 use kube::Api;
-use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube_runtime::reflector::Store as Cache;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::backups::Listed;
 use crate::meters;
 use crate::operator::Operator;
+use crate::pages;
 use crate::schedules::RequestError;
 use crate::watch_cache::WatchCache;
 
@@ -87,7 +88,7 @@ impl Problems<'_> {
         let resource =
             ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(GROUP, VERSION, kind), plural);
         let api = Api::<DynamicObject>::all_with(self.operator.kube.clone(), &resource);
-        match timeout(DEADLINE, api.list(&ListParams::default())).await? {
+        match timeout(DEADLINE, pages::all(api)).await? {
             Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => Ok(None),
             listed => Ok(Some(listed?.iter().map(|object| Object::of(kind, &json!(object))).collect())),
         }

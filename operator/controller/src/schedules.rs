@@ -14,8 +14,8 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{
-    ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ListParams, ObjectMeta, Patch, PatchParams,
-    PostParams, Preconditions,
+    ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ObjectMeta, Patch, PatchParams, PostParams,
+    Preconditions,
 };
 use kube::{Api, Client, Resource, ResourceExt};
 use kube_runtime::reflector::Store as Cache;
@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use crate::backups::Listed;
 use crate::events::Recorder;
 use crate::leadership::{Leadership, LeadershipLost};
-use crate::meters;
+use crate::{meters, pages};
 
 /// Pause between two passes.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -107,11 +107,11 @@ impl Schedules {
     /// A failed list of the schedules. Any other failure is reported, and holds no other schedule back.
     pub async fn pass(&mut self, cached: &Cached<'_>, now: Timestamp) -> Result<(), RequestError> {
         let api = Api::<Schedule>::all(self.kube.clone());
-        let listed = timeout(DEADLINE, api.list(&ListParams::default())).await?;
+        let listed = timeout(DEADLINE, pages::all(api)).await?;
         if matches!(&listed, Err(kube::Error::Api(status)) if status.code == 404) {
             meters::schedules(Vec::new());
         }
-        let mut schedules = listed?.items;
+        let mut schedules = listed?;
         schedules.retain(|schedule| schedule.metadata.deletion_timestamp.is_none());
         let (earlier, mut shared) = (std::mem::take(&mut self.progress), None);
         for schedule in &schedules {
@@ -143,16 +143,16 @@ impl Schedules {
 
     /// Reads the objects that all schedules of one pass share.
     async fn observe(&self, cached: &Cached<'_>) -> Result<Observed, RequestError> {
-        let (kube, all) = (|| self.kube.clone(), ListParams::default());
-        let persistent = timeout(DEADLINE, Api::<PersistentVolume>::all(kube()).list(&all)).await??;
-        let bound = timeout(DEADLINE, Api::<PersistentVolumeClaim>::all(kube()).list(&all)).await??;
+        let kube = || self.kube.clone();
+        let persistent = timeout(DEADLINE, pages::all(Api::<PersistentVolume>::all(kube()))).await??;
+        let bound = timeout(DEADLINE, pages::all(Api::<PersistentVolumeClaim>::all(kube()))).await??;
         let imported = timeout(DEADLINE, self.imported()).await??;
         let (volumes, snapshots) = cached();
         Ok(Observed {
             volumes: by_name(volumes),
             snapshots: by_name(snapshots),
             backups: self.backups.get().map(|cache| by_name(cache.state())),
-            claims: claims(&persistent.items, &bound.items),
+            claims: claims(&persistent, &bound),
             imported,
         })
     }
@@ -161,10 +161,10 @@ impl Schedules {
     async fn imported(&self) -> kube::Result<BTreeSet<String>> {
         let kind = GroupVersionKind::gvk("snapshot.storage.k8s.io", "v1", "VolumeSnapshotContent");
         let api = Api::<DynamicObject>::all_with(self.kube.clone(), &ApiResource::from_gvk(&kind));
-        let contents = match api.list(&ListParams::default()).await {
+        let contents = match pages::all(api).await {
             // The cluster has no external-snapshotter.
             Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
-            listed => listed?.items,
+            listed => listed?,
         };
         let ours =
             contents.iter().map(|content| &content.data["spec"]).filter(|spec| spec["driver"] == GROUP);

@@ -18,13 +18,14 @@ use basalt_plan::group::{Step, plan, selected};
 use basalt_plan::schedule::{Observed, claims};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Api, Client, ResourceExt as _};
 use kube_runtime::reflector::{ObjectRef, Store as Cache};
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::leadership::{Leadership, LeadershipLost};
+use crate::pages;
 use crate::quiesce::Quiescer;
 use crate::reconcile::ReconcileError;
 use crate::store::Store;
@@ -90,7 +91,7 @@ impl Groups<'_> {
     /// Serves each group. `paused` has the times of recent attempts, by the group's UID.
     async fn pass(&self, paused: &mut BTreeMap<Option<String>, Instant>) -> Result<(), GroupError> {
         paused.retain(|_, since| since.elapsed() < ATTEMPT_PAUSE);
-        for mut group in self.leadership.within(self.api().list(&ListParams::default())).await??.items {
+        for mut group in self.leadership.within(pages::all(self.api())).await?? {
             let definition = match group.metadata.deletion_timestamp {
                 Some(_) => self.leadership.within(self.store.definition::<GroupSnapshot>()).await?,
                 None => Definition::default(),
@@ -156,14 +157,13 @@ impl Groups<'_> {
         let Some(selector) = &group.spec.selector else {
             return Ok(group.spec.volumes.iter().cloned().collect());
         };
-        let all = ListParams::default();
-        let persistent = Api::<PersistentVolume>::all(self.kube.clone()).list(&all).await?;
-        let bound = Api::<PersistentVolumeClaim>::all(self.kube.clone()).list(&all).await?;
-        let volumes = Api::<Volume>::all(self.kube.clone()).list(&all).await?;
+        let persistent = pages::all(Api::<PersistentVolume>::all(self.kube.clone())).await?;
+        let bound = pages::all(Api::<PersistentVolumeClaim>::all(self.kube.clone())).await?;
+        let volumes = pages::all(Api::<Volume>::all(self.kube.clone())).await?;
         let volumes = volumes.into_iter().map(|volume| (volume.name_any(), volume.into())).collect();
         Ok(selected(
             selector,
-            &Observed { volumes, claims: claims(&persistent.items, &bound.items), ..Observed::default() },
+            &Observed { volumes, claims: claims(&persistent, &bound), ..Observed::default() },
         ))
     }
 

@@ -6,9 +6,9 @@ use basalt_crds::StorageCluster;
 use basalt_crds::storage_cluster::NAME;
 use k8s_openapi::api::storage::v1::CSIStorageCapacity;
 use kube::Client;
-use kube::api::ListParams;
 
 use super::{InstallError, Objects, PASS_DEADLINE};
+use crate::pages;
 
 /// Pause between passes. The provisioner refreshes its objects once a minute.
 const PAUSE: Duration = Duration::from_secs(30);
@@ -32,8 +32,8 @@ pub(super) async fn run(objects: &Objects) {
 pub async fn pass(kube: Client, namespace: &str) -> Result<(), InstallError> {
     let objects = Objects::new(kube, namespace);
     let Some(cluster) = objects.global::<StorageCluster>().get_opt(NAME).await? else { return Ok(()) };
-    let present = objects.local::<CSIStorageCapacity>().list(&ListParams::default()).await?;
-    for (name, manifest) in basalt_install::capacity::changes(&cluster.spec, &present.items) {
+    let present = pages::all(objects.local::<CSIStorageCapacity>()).await?;
+    for (name, manifest) in basalt_install::capacity::changes(&cluster.spec, &present) {
         match manifest {
             Some(manifest) => drop(objects.apply::<CSIStorageCapacity>(manifest).await?),
             None => objects.delete::<CSIStorageCapacity>(&name).await?,

@@ -15,13 +15,12 @@ use kube::api::{ListParams, Patch, PatchParams};
 use serde_json::json;
 
 use super::{Connection, InstallError, Objects};
+use crate::pages;
 
 /// Longest gap between two passes over which timers go on. Nobody has watched their conditions meanwhile.
 const GAP_MAX: Duration = Duration::from_secs(60);
 /// Time for which a list of PersistentVolumes may hold a claim back.
 const VOLUMES_AGE_MAX: Duration = Duration::from_secs(60);
-/// PersistentVolumes in one page of a list.
-const PAGE: u32 = 500;
 
 /// Planner with the state that plans hand on to each other.
 #[derive(Default)]
@@ -57,15 +56,8 @@ fn recent<T: Clone + Default>(value: Option<&(Instant, T)>, age_max: Duration) -
 }
 
 async fn local_volumes(objects: &Objects) -> Result<Vec<LocalVolume>, InstallError> {
-    let (mut params, mut all) = (ListParams::default().limit(PAGE), Vec::new());
-    loop {
-        let page = objects.global::<PersistentVolume>().list(&params).await?;
-        all.extend(page.items.iter().filter_map(LocalVolume::of));
-        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
-        if params.continue_token.is_none() {
-            return Ok(all);
-        }
-    }
+    let api = objects.global::<PersistentVolume>();
+    Ok(pages::select(api, ListParams::default(), |volume| LocalVolume::of(&volume)).await?)
 }
 
 /// Returns the control plane's knowledge of machines.

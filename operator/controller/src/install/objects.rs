@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::InstallError;
+use crate::pages;
 
 /// The chart's ClusterRole that owns all that the installer makes. No clean-up of a namespace or of CRDs
 /// takes it away.
@@ -53,7 +54,7 @@ impl Objects {
 
     /// Lists the objects that the installer made.
     pub(super) async fn list<K: Namespaced>(&self) -> Result<Vec<K>, InstallError> {
-        Ok(self.local().list(&ListParams::default().labels(SELECTOR)).await?.items)
+        Ok(pages::select(self.local::<K>(), ListParams::default().labels(SELECTOR), Some).await?)
     }
 
     /// Returns the reference by which an object goes at an uninstall.

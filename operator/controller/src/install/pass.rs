@@ -16,7 +16,7 @@ use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::core::v1::{Node, Pod, Secret};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
-use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams, PostParams};
 use kube_runtime::reflector::Store;
 use serde_json::json;
 
@@ -24,6 +24,7 @@ use super::certificates::{Certificates, Subject};
 use super::nodes::{self, Planner};
 use super::{Connection, InstallError, Objects};
 use crate::events::Recorder;
+use crate::pages;
 
 /// Annotation of the StorageCluster: the digest of the manifest that was applied last. Edits last until the
 /// manifest changes.
@@ -114,7 +115,7 @@ impl Installer {
         // show.
         let observed = Observed {
             cluster,
-            storage_nodes: objects.global().list(&ListParams::default()).await?.items,
+            storage_nodes: pages::all(objects.global()).await?,
             daemon_sets: objects.list().await?,
             deployments: objects.list().await?,
             pods: objects.list().await?,
