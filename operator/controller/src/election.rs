@@ -10,6 +10,8 @@
 //! missing, or at another version than it wrote. A watch would not notice, and would wait at a resource
 //! version that the apiserver has not reached.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -17,6 +19,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, PostParams};
 use kube::{Client, ResourceExt};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::leadership::Leadership;
@@ -40,8 +43,9 @@ pub struct Election {
     api: Api<Lease>,
     leadership: Leadership,
     watched: ObservedLease,
-    /// The version of the lease that was written last. Only the holder writes it.
-    newest: u64,
+    /// The version of the lease that was written last. Only the holder writes it. The value is shared with
+    /// the task that renews.
+    newest: Arc<AtomicU64>,
 }
 
 /// Reason why a process does not hold the lease any more.
@@ -95,7 +99,7 @@ impl Election {
     #[must_use]
     pub fn new(client: Client, config: ElectionConfig, leadership: Leadership) -> Self {
         let api = Api::namespaced(client, &config.namespace);
-        Self { config, api, leadership, watched: ObservedLease::default(), newest: 0 }
+        Self { config, api, leadership, watched: ObservedLease::default(), newest: Arc::default() }
     }
 
     /// Tries once to get the lease. Returns true when this process leads.
@@ -104,7 +108,7 @@ impl Election {
     /// When the apiserver does not answer.
     pub async fn try_acquire(&mut self) -> Result<bool, kube::Error> {
         let started = Instant::now();
-        self.newest = 0;
+        self.newest.store(0, Ordering::SeqCst);
         let written = match self.api.get_opt(&self.config.name).await? {
             None => self.api.create(&PostParams::default(), &self.mine(None)).await,
             // The holder may have written this version while the read was under way.
@@ -116,8 +120,32 @@ impl Election {
         self.written(started, written)
     }
 
-    /// Renews the lease until it is lost, which revokes the leadership.
+    /// Renews the lease until it is lost, which revokes the leadership. The renewals have a task of their
+    /// own, so that busy loops in the caller's task cannot delay them. Dropping the future ends that task.
     pub async fn keep(&mut self) -> Lost {
+        let holder = Self {
+            config: self.config.clone(),
+            api: self.api.clone(),
+            leadership: self.leadership.clone(),
+            watched: ObservedLease::default(),
+            newest: Arc::clone(&self.newest),
+        };
+        let mut task = JoinSet::new();
+        task.spawn(holder.renew_until_lost());
+        // After a pause of the process, the caller may run before the task does, and must stop at once.
+        let expiry = async {
+            while let Some(end) = self.leadership.deadline() {
+                tokio::time::sleep_until(end).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            Some(Ok(lost)) = task.join_next() => lost,
+            () = expiry => Lost::Expired,
+        }
+    }
+
+    async fn renew_until_lost(self) -> Lost {
         let mut ticks = tokio::time::interval(self.config.duration / 4);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         ticks.tick().await;
@@ -158,14 +186,16 @@ impl Election {
         self.replace(&free).await.map(|_| ())
     }
 
-    async fn renew(&mut self) -> Result<Option<Lost>, kube::Error> {
+    async fn renew(&self) -> Result<Option<Lost>, kube::Error> {
         let started = Instant::now();
         let Some(lease) = self.api.get_opt(&self.config.name).await? else {
             return Ok(Some(Lost::Forgotten));
         };
         // Nobody else writes it while it is held. A write of ours that was not answered looks the same, and
         // costs a list.
-        if version(&lease) != self.newest && holder(&lease) == Some(&self.config.identity) {
+        if version(&lease) != self.newest.load(Ordering::SeqCst)
+            && holder(&lease) == Some(&self.config.identity)
+        {
             return Ok(Some(Lost::Forgotten));
         }
         if holder(&lease) != Some(&self.config.identity) {
@@ -180,14 +210,10 @@ impl Election {
         self.api.replace(&self.config.name, &PostParams::default(), lease).await
     }
 
-    fn written(
-        &mut self,
-        started: Instant,
-        written: Result<Lease, kube::Error>,
-    ) -> Result<bool, kube::Error> {
+    fn written(&self, started: Instant, written: Result<Lease, kube::Error>) -> Result<bool, kube::Error> {
         match written {
             Ok(lease) => {
-                self.newest = version(&lease);
+                self.newest.store(version(&lease), Ordering::SeqCst);
                 self.leadership.extend(started + self.config.duration * 3 / 4);
                 Ok(true)
             }

@@ -95,7 +95,7 @@ impl Problems<'_> {
     }
 }
 
-/// Yields now and then, because the renewal of the lease shares this task.
+/// Yields now and then, because the operator's other loops share this task.
 async fn extract<K: serde::Serialize>(kind: &str, all: &[std::sync::Arc<K>]) -> Vec<Object> {
     let mut objects = Vec::new();
     for chunk in all.chunks(64) {
