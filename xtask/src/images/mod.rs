@@ -40,7 +40,6 @@ const PROGRAMS: [(&str, u32); 6] = [
 /// Programs that the CSI driver runs: as the node service, and as the server of a share.
 const NODE_TOOLS: &[Requirement] = &[
     Requirement { program: "blkid", package: "util-linux" },
-    Requirement { program: "fsfreeze", package: "util-linux" },
     Requirement { program: "fstrim", package: "util-linux" },
     Requirement { program: "nsenter", package: "util-linux" },
     Requirement { program: "mkfs.ext4", package: "e2fsprogs" },

@@ -15,7 +15,7 @@ const LINES_MAX: usize = 600;
 const COLUMNS_MAX: usize = 110;
 /// Names that say nothing about a module.
 const VAGUE_NAMES: &[&str] = &["common", "helper", "helpers", "manager", "misc", "util", "utils"];
-/// Folders that may hold unsafe code.
+/// Folders and files that may hold unsafe code.
 const UNSAFE_FOLDERS: &[&str] = &[
     "dataplane/block/device-nvme/",
     "dataplane/block/device-uring/",
@@ -29,6 +29,7 @@ const UNSAFE_FOLDERS: &[&str] = &[
     "dataplane/targets/vhost/",
     "dataplane/targets/vmm/",
     "dataplane/nvmf/nvmf-vfio-user/",
+    "operator/csi/src/node/quiesce/ioctls.rs",
     "operator/initiator/src/program/kernel/",
 ];
 

@@ -3,39 +3,29 @@
 //! Each freeze has a marker file, which its owner keeps locked. A watchdog in another container thaws the
 //! device of a marker that is unlocked or overdue. The owner creates its marker before it checks for the
 //! watchdog, and the watchdog resigns before its last sweep, so no freeze goes unwatched.
-//!
-//! The kernel's contract is in `freeze_super` and `thaw_super` of Linux's `fs/super.c`: a second freeze fails
-//! with EBUSY, and a thaw without a complete freeze with EINVAL. The ioctls FIFREEZE and FITHAW of
-//! `fs/ioctl.c` return those numbers, but need unsafe code, which this crate may not hold. So fsfreeze(8)
-//! makes the calls. It exits with 1 after any failure, and gives the number only as the text of strerror(3)
-//! at the end of its message (`main` in util-linux's `sys-utils/fsfreeze.c`). [`output_of`] sets `LC_ALL=C`,
-//! so that text is never translated. Any other text counts as a failure with an unknown outcome: the marker
-//! stays, and the sweeps go on thawing the device.
+//! A process keeps its locks until its last thread has left the kernel, so no sweep overtakes a freeze.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tonic::Status;
 
-use crate::node::system::{cannot, if_present, names_in, on_thread, output_of, remove_file, warn};
+use super::ioctls;
+use crate::node::system::{cannot, if_present, names_in, on_thread, remove_file, warn};
 use crate::node::{Result, mounts};
 
 /// Interval between sweeps of the markers.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after a failed thaw.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// End of the text for EBUSY in the C locale. The words before it differ between glibc and musl.
-const EBUSY_TEXT: &str = "busy";
-/// Text for EINVAL in the C locale.
-const EINVAL_TEXT: &str = "Invalid argument";
 
 /// Markers of a node's freezes, in its state folder.
 pub struct Freezer {
@@ -101,23 +91,21 @@ impl Freezer {
             let draft = self.markers.join(root.device.to_string());
             let lock = File::create(&draft)?;
             lock.try_lock()?;
-            let inherited = lock.try_clone()?;
-            fs::rename(draft, &marker).map(|()| (lock, inherited))
+            fs::rename(draft, &marker).map(|()| lock)
         };
-        let (lock, inherited) = create().map_err(cannot("create", &marker))?;
+        let lock = create().map_err(cannot("create", &marker))?;
         let presence = File::open(&self.watchdog).map(|file| file.try_lock_shared());
         let refusal = if matches!(presence, Ok(Err(TryLockError::WouldBlock))) {
-            match root.fsfreeze("--freeze", inherited.into()) {
+            match ioctls::freeze(&root.folder) {
                 Ok(()) => return Ok(Frozen { root, marker, _lock: lock }),
-                Err(error) if error.message().ends_with(EBUSY_TEXT) => "another program has frozen it",
-                // A killed fsfreeze may have frozen it, so the marker stays for the sweep.
-                Err(error) => return Err(error),
+                Err(Errno::BUSY) => Status::failed_precondition("another program has frozen it"),
+                Err(error) => cannot("freeze", &root.point)(error),
             }
         } else {
-            "the container basalt-thaw of its csi-node pod does not run"
+            Status::failed_precondition("the container basalt-thaw of its csi-node pod does not run")
         };
         remove_file(&marker)?;
-        Err(Status::failed_precondition(refusal))
+        Err(refusal)
     }
 }
 
@@ -174,18 +162,10 @@ impl Root {
 
     /// Thaws the file system. Returns false if it was not frozen.
     fn thaw(&self) -> Result<bool> {
-        match self.fsfreeze("--unfreeze", Stdio::null()) {
-            Err(error) if error.message().ends_with(EINVAL_TEXT) => Ok(false),
-            other => other.map(|()| true),
+        match ioctls::thaw(&self.folder) {
+            Err(Errno::INVAL) => Ok(false),
+            other => other.map(|()| true).map_err(cannot("thaw", &self.point)),
         }
-    }
-
-    /// Runs fsfreeze(8) on the open folder. It prints nothing, and holds `output` open until it ends.
-    fn fsfreeze(&self, option: &str, output: Stdio) -> Result<()> {
-        let folder = self.folder.try_clone().map_err(cannot("open", &self.point))?;
-        let mut command = Command::new("fsfreeze");
-        command.args([option, "/proc/self/fd/0"]).stdin(folder).stdout(output);
-        output_of("fsfreeze", &mut command, &[]).map(drop)
     }
 }
 

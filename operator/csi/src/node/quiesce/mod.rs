@@ -5,6 +5,7 @@
 
 pub(super) mod clients;
 pub(super) mod freezer;
+mod ioctls;
 
 use std::sync::Arc;
 use std::time::Duration;

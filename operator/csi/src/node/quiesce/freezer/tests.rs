@@ -1,8 +1,11 @@
 //! Freezes of an ext4 that each test makes on a loop device of its own. They need root.
 
+use std::process::Command;
+
 use tempfile::TempDir;
 
 use super::*;
+use crate::node::system::output_of;
 
 const LONG: Duration = Duration::from_secs(3600);
 
@@ -84,7 +87,7 @@ async fn the_watchdog_thaws_for_a_dead_owner_and_before_it_ends() {
 #[test]
 fn another_programs_freeze_stays() {
     let Some(rig) = Rig::new() else { return };
-    rig.root().fsfreeze("--freeze", Stdio::null()).unwrap();
+    ioctls::freeze(&rig.root().folder).unwrap();
     rig.root().sync().unwrap();
     assert!(rig.freeze(LONG).unwrap_err().message().contains("another program"));
     assert!(rig.markers().is_empty() && rig.root().thaw().unwrap());
