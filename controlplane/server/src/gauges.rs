@@ -40,7 +40,7 @@ pub(crate) fn describe() {
 
 /// The collector of a member; shows nothing before the driver runs.
 pub(crate) fn collector(driver: Arc<OnceLock<Driver>>, data_dir: PathBuf) -> Collector {
-    Arc::new(move || {
+    Arc::new(move |_| {
         let (driver, data_dir) = (Arc::clone(&driver), data_dir.clone());
         Box::pin(async move {
             let Some(driver) = driver.get() else { return Exposition::default() };

@@ -14,7 +14,7 @@ use std::{
 use axum::{
     Router,
     extract::State,
-    http::{StatusCode, header},
+    http::{StatusCode, Uri, header},
     response::IntoResponse,
     routing::get,
 };
@@ -74,7 +74,25 @@ pub enum ExporterError {
 
 /// Computes metrics at each scrape: for objects that come and go (nodes, volumes), whose recorded gauges
 /// would stay for ever.
-pub type Collector = Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Exposition> + Send>> + Send + Sync>;
+pub type Collector = Arc<dyn Fn(Scrape) -> Pin<Box<dyn Future<Output = Exposition> + Send>> + Send + Sync>;
+
+/// One request for `/metrics`.
+#[derive(Debug, Clone)]
+pub struct Scrape {
+    query: String,
+}
+
+impl Scrape {
+    /// Creates a request from the part of its URL after the `?`.
+    pub fn new(query: &str) -> Self {
+        Self { query: query.to_owned() }
+    }
+
+    /// Returns the values of a query parameter, which may be repeated. Percent escapes are not decoded.
+    pub fn values(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.query.split('&').filter_map(move |pair| pair.strip_prefix(name)?.strip_prefix('='))
+    }
+}
 
 /// Running exporter; stops when dropped.
 #[derive(Debug)]
@@ -151,9 +169,11 @@ fn serve(
 
 async fn serve_metrics(
     State((handle, collector)): State<(PrometheusHandle, Collector)>,
+    uri: Uri,
 ) -> impl IntoResponse {
+    let scrape = Scrape::new(uri.query().unwrap_or_default());
     let mut text = handle.render();
-    match tokio::time::timeout(COLLECT_TIMEOUT, collector()).await {
+    match tokio::time::timeout(COLLECT_TIMEOUT, collector(scrape)).await {
         Ok(collected) => text.push_str(collected.as_str()),
         Err(_) => tracing::warn!("metrics of the state were not collected in time"),
     }
@@ -211,9 +231,11 @@ mod tests {
         let readiness = Readiness::new();
         let gate = readiness.gate("leader", "none known");
         let config = ExporterConfig { listen: ([127, 0, 0, 1], 0).into(), process: "test", version: "1.2.3" };
-        let collector: Collector = Arc::new(|| {
-            Box::pin(async {
+        let collector: Collector = Arc::new(|scrape: Scrape| {
+            Box::pin(async move {
                 let mut exposition = Exposition::default();
+                let asked = scrape.values("a").collect::<Vec<_>>().join("+");
+                exposition.family("basalt_test_asked", "The query").sample(&[("a", &asked)], 1.0);
                 exposition.family("basalt_test_up", "Whether it is up").sample(&[("name", "a\"b")], 1.0);
                 exposition
             })
@@ -226,6 +248,8 @@ mod tests {
         assert!(metrics.contains(r#"basalt_build_info{process="test",version="1.2.3"} 1"#), "{metrics}");
         assert!(metrics.contains(r#"basalt_test_wait_seconds_bucket{le="0.005"} 1"#), "{metrics}");
         assert!(metrics.contains("basalt_test_up{name=\"a\\\"b\"} 1\n"), "{metrics}");
+        let (_, metrics) = get(exporter.address(), "/metrics?a=1&ab=2&a&b=a=3&a=4").unwrap();
+        assert!(metrics.contains("basalt_test_asked{a=\"1+4\"} 1\n"), "{metrics}");
         assert_eq!(get(exporter.address(), "/healthz").unwrap().0, 200);
 
         let (status, waiting) = get(exporter.address(), "/readyz").unwrap();
@@ -234,7 +258,7 @@ mod tests {
         assert_eq!(get(exporter.address(), "/readyz").unwrap().0, 200);
 
         let handle = PrometheusBuilder::new().build_recorder().handle();
-        let nothing: Collector = Arc::new(|| Box::pin(async { Exposition::default() }));
+        let nothing: Collector = Arc::new(|_| Box::pin(async { Exposition::default() }));
         let taken = serve(exporter.address(), handle, Readiness::new(), nothing);
         assert!(matches!(taken, Err(ExporterError::Listen { .. })));
     }

@@ -33,6 +33,12 @@ impl Exposition {
         HistogramFamily(self.begin(name, help, "histogram"))
     }
 
+    /// Begins a summary without quantiles, for samples of [`HistogramFamily::totals`] alone. Each name is
+    /// begun once.
+    pub fn summary(&mut self, name: &'static str, help: &'static str) -> HistogramFamily<'_> {
+        HistogramFamily(self.begin(name, help, "summary"))
+    }
+
     /// Returns the text.
     pub fn as_str(&self) -> &str {
         &self.text
@@ -95,6 +101,12 @@ impl HistogramFamily<'_> {
             self.0.line("_bucket", labels, Some(&bound.to_string()), below);
         }
         self.0.line("_bucket", labels, Some("+Inf"), count);
+        self.totals(labels, count, sum)
+    }
+
+    /// Adds a sample that has only the number of its values and their sum. The bucket `+Inf` is left out too,
+    /// because it would raise a quantile over the buckets of several samples.
+    pub fn totals(&mut self, labels: &[(&str, &str)], count: f64, sum: f64) -> &mut Self {
         self.0.line("_sum", labels, None, sum);
         self.0.line("_count", labels, None, count);
         self

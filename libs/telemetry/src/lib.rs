@@ -15,7 +15,7 @@ mod readiness;
 mod sentence;
 
 pub use claims::name_claims;
-pub use exporter::{Collector, Exporter, ExporterConfig, ExporterError};
+pub use exporter::{Collector, Exporter, ExporterConfig, ExporterError, Scrape};
 pub use exposition::{Exposition, Family, HistogramFamily};
 pub use logs::{LogFormat, LogsError, init_logs};
 pub use outage::Outage;

@@ -160,7 +160,7 @@ fn counts() -> MutexGuard<'static, Counts> {
 
 /// Shows what the leader counts.
 pub fn collector() -> Collector {
-    Arc::new(|| Box::pin(std::future::ready(exposition())))
+    Arc::new(|_| Box::pin(std::future::ready(exposition())))
 }
 
 fn exposition() -> Exposition {

@@ -89,7 +89,7 @@ fn start(Arguments { role, config, mut settings, .. }: Arguments) -> anyhow::Res
         process: "basalt-csi",
         version: env!("CARGO_PKG_VERSION"),
     };
-    let nothing: Collector = Arc::new(|| Box::pin(ready(Exposition::default())));
+    let nothing: Collector = Arc::new(|_| Box::pin(ready(Exposition::default())));
     let exporter = Exporter::start_with(&exporter, readiness, nothing)?;
     meters::describe();
     tracing::info!(?role, endpoint = %endpoint.display(), metrics = %exporter.address(), "started");

@@ -10,7 +10,7 @@ use crate::attachments::Attachments;
 
 /// Returns the collector that counts attachments by state.
 pub(crate) fn collector(attachments: Arc<Attachments>) -> Collector {
-    Arc::new(move || {
+    Arc::new(move |_| {
         let (all, mut exposition) = (attachments.list(), Exposition::default());
         let mut family = exposition.family("basalt_initiator_volumes", "Volumes with a device on this node.");
         for (state, label) in

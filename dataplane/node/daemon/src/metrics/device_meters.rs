@@ -4,14 +4,37 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use basalt_bdev::{BlockDevice, IoStats, MeteredDevice};
+use basalt_bdev::{BlockDevice, IoSnapshot, IoStats, MeteredDevice, MeteredKind};
 use basalt_zoned::{Stats, TranslatedDisk};
+
+/// Counters of several devices together, for each kind of request.
+#[derive(Clone, Debug)]
+pub(crate) struct Sums(pub(crate) [(MeteredKind, IoSnapshot); MeteredKind::ALL.len()]);
+
+impl Default for Sums {
+    fn default() -> Self {
+        Self(MeteredKind::ALL.map(|kind| (kind, IoStats::default().snapshot(kind))))
+    }
+}
+
+impl Sums {
+    fn include(&mut self, stats: &IoStats) {
+        for (kind, sum) in &mut self.0 {
+            let seen = stats.snapshot(*kind);
+            sum.latency.merge(&seen.latency);
+            sum.bytes += seen.bytes;
+            sum.errors += seen.errors;
+        }
+    }
+}
 
 /// Counters of the devices of one kind. A device that is closed and opened again continues its counters.
 #[derive(Debug, Default)]
 pub(crate) struct DeviceMeters {
     /// Locked for a moment when a device is opened and at scrapes, never for a request.
     stats: Mutex<BTreeMap<String, Arc<IoStats>>>,
+    /// Sums of the devices that were forgotten. Locked before `stats`, and never by a reactor.
+    forgotten: Mutex<Sums>,
     zoned: Mutex<BTreeMap<String, Weak<TranslatedDisk>>>,
 }
 
@@ -50,7 +73,29 @@ impl DeviceMeters {
 
     /// Drops the counters of devices that are closed, unless `is_known` says that they may come back.
     pub(crate) fn forget_closed(&self, is_known: impl Fn(&str) -> bool) {
-        self.lock().retain(|name, stats| is_open(stats) || is_known(name));
+        let mut forgotten = self.forgotten.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut gone = Vec::new();
+        self.lock().retain(|name, stats| {
+            let stays = is_open(stats) || is_known(name);
+            if !stays {
+                gone.push(Arc::clone(stats));
+            }
+            stays
+        });
+        for stats in gone {
+            forgotten.include(&stats);
+        }
+    }
+
+    /// Sums over all devices, with those that [`Self::forget_closed`] has dropped. Prometheus would take a
+    /// sum that falls for a restart, and show a spike.
+    pub(crate) fn sums(&self) -> Sums {
+        let forgotten = self.forgotten.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sums = forgotten.clone();
+        for (_, stats) in self.all() {
+            sums.include(&stats);
+        }
+        sums
     }
 
     /// Counters of all devices.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use basalt_bdev::{IoSnapshot, IoStats, MeteredKind};
 use basalt_telemetry::Exposition;
 
+use crate::metrics::device_meters::DeviceMeters;
 use crate::metrics::values::metric_value;
 
 /// Bounds of the latency buckets are these powers of two of nanoseconds: from 8 us to 9 s. At powers of two
@@ -26,17 +27,43 @@ pub(crate) struct IoFamilies {
 }
 
 impl IoFamilies {
-    /// Writes out the counters of these devices.
+    /// Writes out all series of these devices.
     pub(crate) fn show(&self, exposition: &mut Exposition, devices: &[(String, Arc<IoStats>)]) {
-        let samples: Vec<Sample<'_>> = devices
-            .iter()
-            .flat_map(|(name, stats)| {
-                MeteredKind::ALL.map(|kind| Sample::new((self.label, name), kind, &stats.snapshot(kind)))
-            })
-            .collect();
+        self.show_briefly(exposition, devices, |_| true);
+    }
+
+    /// Writes out the counters of these devices, and the mean latency of their reads and writes. A device for
+    /// whose name `is_detailed` holds has all its series.
+    pub(crate) fn show_briefly(
+        &self,
+        exposition: &mut Exposition,
+        devices: &[(String, Arc<IoStats>)],
+        is_detailed: impl Fn(&str) -> bool,
+    ) {
+        let mut samples = Vec::new();
+        for (name, stats) in devices {
+            for kind in MeteredKind::ALL {
+                samples.push(Sample::new((self.label, name), kind, &stats.snapshot(kind), is_detailed(name)));
+            }
+        }
+        self.write(exposition, &samples);
+    }
+
+    /// Writes out all series of each group of devices, as if the group were one device.
+    pub(crate) fn show_sums(&self, exposition: &mut Exposition, groups: &[(&str, &DeviceMeters)]) {
+        let mut samples = Vec::new();
+        for &(name, devices) in groups {
+            for (kind, sum) in devices.sums().0 {
+                samples.push(Sample::new((self.label, name), kind, &sum, true));
+            }
+        }
+        self.write(exposition, &samples);
+    }
+
+    fn write(&self, exposition: &mut Exposition, samples: &[Sample<'_>]) {
         let mut counter = |(name, help), value: fn(&Sample<'_>) -> Option<u64>| {
             let mut family = exposition.counter(name, help);
-            for sample in &samples {
+            for sample in samples {
                 if let Some(value) = value(sample) {
                     family.sample(&sample.labels, metric_value(value));
                 }
@@ -45,10 +72,18 @@ impl IoFamilies {
         counter(self.operations, |sample| Some(sample.operations));
         counter(self.errors, |sample| Some(sample.errors));
         counter(self.bytes, |sample| sample.bytes);
-        let mut latencies = exposition.histogram(self.seconds.0, self.seconds.1);
+        // In the text format, a family that has only sums and counts is a summary.
+        let (name, help) = self.seconds;
+        let is_summary = !samples.is_empty() && samples.iter().all(|sample| sample.buckets.is_none());
+        let mut latencies =
+            if is_summary { exposition.summary(name, help) } else { exposition.histogram(name, help) };
         for sample in samples {
-            let buckets = sample.buckets.iter().copied();
-            latencies.sample(&sample.labels, buckets, metric_value(sample.succeeded), sample.seconds);
+            let count = metric_value(sample.succeeded);
+            if let Some(buckets) = &sample.buckets {
+                latencies.sample(&sample.labels, buckets.iter().copied(), count, sample.seconds);
+            } else if matches!(sample.kind, MeteredKind::Read | MeteredKind::Write) {
+                latencies.totals(&sample.labels, count, sample.seconds);
+            }
         }
     }
 }
@@ -56,27 +91,30 @@ impl IoFamilies {
 /// One kind of request of one device, as it is shown.
 struct Sample<'a> {
     labels: [(&'static str, &'a str); 2],
+    kind: MeteredKind,
     operations: u64,
     /// A flush has no range.
     bytes: Option<u64>,
     errors: u64,
     succeeded: u64,
     seconds: f64,
-    buckets: Vec<(f64, f64)>,
+    /// Absent for a device that is shown briefly.
+    buckets: Option<Vec<(f64, f64)>>,
 }
 
 impl<'a> Sample<'a> {
-    fn new(device: (&'static str, &'a str), kind: MeteredKind, seen: &IoSnapshot) -> Self {
+    fn new(device: (&'static str, &'a str), kind: MeteredKind, seen: &IoSnapshot, is_detailed: bool) -> Self {
         let bounds = BUCKET_EXPONENTS.map(|exponent| Duration::from_nanos(1 << exponent));
         let below = |bound: Duration| (bound.as_secs_f64(), metric_value(seen.latency.count_below(bound)));
         Self {
             labels: [device, ("kind", kind.name())],
+            kind,
             operations: seen.operations(),
             bytes: (kind != MeteredKind::Flush).then_some(seen.bytes),
             errors: seen.errors,
             succeeded: seen.latency.count(),
             seconds: seen.latency.sum().as_secs_f64(),
-            buckets: bounds.map(below).collect(),
+            buckets: is_detailed.then(|| bounds.map(below).collect()),
         }
     }
 }

@@ -52,7 +52,7 @@ pub(crate) type CacheMeters = watch::Sender<Vec<(String, basalt_cache::Meter)>>;
 impl Meters {
     pub(crate) fn collector(&self) -> Collector {
         let meters = self.clone();
-        Arc::new(move || {
+        Arc::new(move |_| {
             let mut exposition = Exposition::default();
             meters.reactors.expose(&mut exposition);
             NAMESPACE_FAMILIES.show(&mut exposition, &meters.namespaces.all());

@@ -19,6 +19,7 @@ use crate::real_apiserver::{apply, client_as, kubectl};
 
 pub(super) const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/helm/basalt");
 const ALL_OPTIONS: &str = "--set=monitoring.serviceMonitor=true,monitoring.prometheusRule=true,monitoring.dashboards=true,\
+    monitoring.detail={all},\
     snapshotClass.create=true,deletePodsOfDeadNodes=true,image.pullSecrets={no},storageClass.parameters.thin=false,\
     controllerNodeSelector.rack=7,members[0].id=1,members[0].node=no,featureLevel=20,trashRetention=0,\
     volumeDefaults.replicas=3,replication.replaceAfter=30m,replication.rebuildBandwidth=100Mi,\
@@ -142,6 +143,8 @@ fn options_give_their_objects_and_texts_stay_texts() {
     assert_eq!(sets[0], json!({"volumeMode": "Block", "accessModes": ["ReadWriteMany"]}));
     let selector = &find(&objects, "ServiceMonitor", "basalt")["spec"]["selector"]["matchLabels"];
     assert_eq!(*selector, find(&objects, "Service", "basalt-metrics")["metadata"]["labels"]);
+    let endpoint = &find(&objects, "ServiceMonitor", "basalt")["spec"]["endpoints"][0];
+    assert_eq!(endpoint["params"], json!({"detail": ["all"]}));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use basalt_desired::{IntegrityReport, NodeReport};
 use basalt_telemetry::{Exposition, Family};
 
+use super::detail::Detail;
 use crate::metrics::values::metric_value;
 
 /// Value of a family; no value, no sample.
@@ -42,12 +43,18 @@ const COUNTERS: [(&str, &str, Value); 2] = [
     ),
 ];
 
-/// Writes out the copies by the ids of their volumes.
-pub(super) fn expose(report: &NodeReport, exposition: &mut Exposition) {
+/// Writes out the copies by the ids of their volumes. All these series are details.
+pub(super) fn expose(report: &NodeReport, detail: &Detail, exposition: &mut Exposition) {
+    let copies: Vec<(String, &IntegrityReport)> = report
+        .volumes
+        .iter()
+        .filter_map(|volume| Some((volume.id.to_string(), volume.integrity.as_ref()?)))
+        .filter(|(id, _)| detail.covers(id))
+        .collect();
     let show = |mut family: Family<'_>, value: Value| {
-        for volume in &report.volumes {
-            if let Some(value) = volume.integrity.as_ref().and_then(value) {
-                family.sample(&[("volume_id", &volume.id.to_string())], value);
+        for (id, copy) in &copies {
+            if let Some(value) = value(copy) {
+                family.sample(&[("volume_id", id.as_str())], value);
             }
         }
     };

@@ -3,6 +3,7 @@
 use basalt_agent::{MirrorCounts, MirrorStats};
 use basalt_telemetry::{Exposition, Family};
 
+use super::detail::Detail;
 use crate::metrics::values::metric_value;
 
 /// Name, help and value of a family.
@@ -40,18 +41,29 @@ const COUNTERS: [Words; 4] = [
     ),
 ];
 
+/// Families that every mirror has: they show a failing replica and the progress of a rebuild. The others are
+/// details.
+const BRIEF: [&str; 3] = [
+    "basalt_mirror_missed_bytes",
+    "basalt_mirror_rebuilt_bytes_total",
+    "basalt_mirror_member_failures_total",
+];
+
 /// Writes out the mirrors by the ids of their volumes.
-pub(super) fn expose(mirrors: &[MirrorCounts], exposition: &mut Exposition) {
-    let show = |mut family: Family<'_>, value: fn(&MirrorStats) -> u64| {
+pub(super) fn expose(mirrors: &[MirrorCounts], detail: &Detail, exposition: &mut Exposition) {
+    let show = |mut family: Family<'_>, name: &'static str, value: fn(&MirrorStats) -> u64| {
         for mirror in mirrors {
-            family.sample(&[("volume_id", &mirror.volume.to_string())], metric_value(value(&mirror.stats)));
+            let id = mirror.volume.to_string();
+            if BRIEF.contains(&name) || detail.covers(&id) {
+                family.sample(&[("volume_id", &id)], metric_value(value(&mirror.stats)));
+            }
         }
     };
     for (name, help, value) in GAUGES {
-        show(exposition.family(name, help), value);
+        show(exposition.family(name, help), name, value);
     }
     for (name, help, value) in COUNTERS {
-        show(exposition.counter(name, help), value);
+        show(exposition.counter(name, help), name, value);
     }
 }
 
@@ -66,7 +78,7 @@ mod tests {
         let volume = VolumeId(uuid::Uuid::from_u128(7));
         let stats = MirrorStats { members: 2, rebuilt_bytes: 4096, ..MirrorStats::default() };
         let mut exposition = Exposition::default();
-        expose(&[MirrorCounts { volume, stats }], &mut exposition);
+        expose(&[MirrorCounts { volume, stats }], &Detail::All, &mut exposition);
         let shown = exposition.as_str();
         for (name, value) in [("members", 2), ("rebuilt_bytes_total", 4096), ("missed_bytes", 0)] {
             assert!(

@@ -1,5 +1,6 @@
 //! Metrics of a storage node: its volumes, replicas, mirrors, pools, disks and sockets.
 
+mod detail;
 mod integrity;
 mod limits;
 mod mirrors;
@@ -16,9 +17,10 @@ use basalt_agent::{LayerBuilder, Metering, MirrorCounts, NodeReport, Place, Pool
 use basalt_bdev::LimitCounts;
 use basalt_lvol::id::VolumeId;
 use basalt_nvmf_rdma::RdmaMeter;
-use basalt_telemetry::{Collector, Exposition};
+use basalt_telemetry::{Collector, Exposition, Scrape};
 use tokio::sync::watch;
 
+use self::detail::Detail;
 pub(crate) use self::report::{name_node, state_not_stored};
 use super::device_meters::DeviceMeters;
 use super::io_families::IoFamilies;
@@ -61,6 +63,17 @@ const DISK_FAMILIES: IoFamilies = IoFamilies {
     errors: ("basalt_disk_io_errors_total", "Requests of a pool that failed by the disk's fault"),
     bytes: ("basalt_disk_io_bytes_total", "Bytes that were read, written, unmapped or zeroed"),
     seconds: ("basalt_disk_io_seconds", "Time that the disk took for requests that succeeded"),
+};
+
+const NODE_FAMILIES: IoFamilies = IoFamilies {
+    label: "place",
+    operations: (
+        "basalt_daemon_io_operations_total",
+        "Requests that all volumes, replicas or sockets of the node completed, successfully or not",
+    ),
+    errors: ("basalt_daemon_io_errors_total", "Requests that failed by the device's fault"),
+    bytes: ("basalt_daemon_io_bytes_total", "Bytes that were read, written, unmapped or zeroed"),
+    seconds: ("basalt_daemon_io_seconds", "Time of requests that succeeded"),
 };
 
 /// Sources of the metrics.
@@ -112,30 +125,52 @@ impl Meters {
     /// Collector that writes out all other metrics at each scrape.
     pub(crate) fn collector(&self) -> Collector {
         let meters = self.clone();
-        Arc::new(move || {
-            let mut exposition = Exposition::default();
-            meters.reactors.expose(&mut exposition);
-            meters.expose_devices(&mut exposition);
-            pools::expose(&meters.pools.borrow(), &mut exposition);
-            mirrors::expose(&meters.mirrors.borrow(), &mut exposition);
-            limits::expose(&meters.limits.borrow(), &mut exposition);
-            if let Some(report) = &*meters.reports.borrow() {
-                report::expose(report, &mut exposition);
-                super::caches::expose_states(report, &mut exposition);
-                sockets::expose(&report.sockets, &meters.socket_transports.borrow(), &mut exposition);
-                nvme::expose(report, &mut exposition);
-                integrity::expose(report, &mut exposition);
-            }
+        Arc::new(move |scrape: Scrape| {
+            let exposition = meters.expose(&scrape);
             Box::pin(async move { exposition })
         })
     }
 
-    fn expose_devices(&self, exposition: &mut Exposition) {
-        VOLUME_FAMILIES.show(exposition, &self.volumes.open());
-        REPLICA_FAMILIES.show(exposition, &self.replicas.open());
+    fn expose(&self, scrape: &Scrape) -> Exposition {
+        let detail = Detail::new(scrape, self.volume_count());
+        let mut exposition = Exposition::default();
+        detail.expose(&mut exposition);
+        self.reactors.expose(&mut exposition);
+        self.expose_devices(&detail, &mut exposition);
+        pools::expose(&self.pools.borrow(), &detail, &mut exposition);
+        mirrors::expose(&self.mirrors.borrow(), &detail, &mut exposition);
+        limits::expose(&self.limits.borrow(), &mut exposition);
+        if let Some(report) = &*self.reports.borrow() {
+            report::expose(report, &mut exposition);
+            super::caches::expose_states(report, &mut exposition);
+            sockets::expose(&report.sockets, &self.socket_transports.borrow(), &mut exposition);
+            nvme::expose(report, &mut exposition);
+            integrity::expose(report, &detail, &mut exposition);
+        }
+        exposition
+    }
+
+    /// Number of the volumes that have a path, a replica or a socket on this node. A closed device counts
+    /// until it is forgotten, so a failover does not change the number.
+    fn volume_count(&self) -> usize {
+        let devices =
+            [&self.volumes, &self.replicas, &self.sockets].into_iter().flat_map(|meters| meters.all());
+        devices.map(|(id, _)| id).collect::<BTreeSet<_>>().len()
+    }
+
+    fn expose_devices(&self, detail: &Detail, exposition: &mut Exposition) {
+        let detailed = |meters: &DeviceMeters| {
+            let mut devices = meters.open();
+            devices.retain(|(id, _)| detail.covers(id));
+            devices
+        };
+        VOLUME_FAMILIES.show_briefly(exposition, &self.volumes.open(), |id| detail.covers(id));
+        REPLICA_FAMILIES.show(exposition, &detailed(&self.replicas));
         DISK_FAMILIES.show(exposition, &self.disks.all());
         super::zoned::expose(&[("disk", &*self.disks)], exposition);
-        sockets::FAMILIES.show(exposition, &self.sockets.open());
+        sockets::FAMILIES.show(exposition, &detailed(&self.sockets));
+        let places = [("volume", &*self.volumes), ("replica", &*self.replicas), ("vhost", &*self.sockets)];
+        NODE_FAMILIES.show_sums(exposition, &places);
     }
 
     /// Drops the counters of volumes and disks that are closed and not in the report.
@@ -243,7 +278,7 @@ mod tests {
         fn value(&self, name: &str, id: u128, kind: &str) -> Option<u64> {
             let series = format!("{name}{{volume_id=\"{}\",kind=\"{kind}\"}} ", volume(id));
             let mut exposition = Exposition::default();
-            self.meters.expose_devices(&mut exposition);
+            self.meters.expose_devices(&Detail::All, &mut exposition);
             exposition.as_str().lines().find_map(|line| line.strip_prefix(&series)?.parse().ok())
         }
 
@@ -343,6 +378,29 @@ mod tests {
     }
 
     #[test]
+    fn the_sums_of_the_node_do_not_fall_when_a_volume_is_deleted() {
+        run(async |rig| {
+            for id in [1, 2] {
+                rig.export(id, ram());
+                rig.write_one_block(id).await.unwrap();
+            }
+            rig.withdraw(1);
+            for _ in 0..2 {
+                let page = rig.meters.expose(&Scrape::new(""));
+                for line in [
+                    r#"basalt_daemon_io_bytes_total{place="volume",kind="write"} 8192"#,
+                    r#"basalt_daemon_io_seconds_bucket{place="volume",kind="write",le="+Inf"} 2"#,
+                    r#"basalt_daemon_io_operations_total{place="replica",kind="write"} 0"#,
+                ] {
+                    assert!(page.as_str().lines().any(|shown| shown == line), "{line} is missing");
+                }
+                rig.report(&[2]);
+                assert_eq!(rig.meters.volume_count(), 1);
+            }
+        });
+    }
+
+    #[test]
     fn a_meter_that_nobody_holds_is_not_shown() {
         run(async |rig| {
             drop(rig.metered(1, ram()));
@@ -358,7 +416,7 @@ mod tests {
         let open = |path: &str| meters.disks.metered(path.to_owned(), Arc::new(ram()));
         let shown = |path: &str| {
             let mut exposition = Exposition::default();
-            meters.expose_devices(&mut exposition);
+            meters.expose_devices(&Detail::All, &mut exposition);
             exposition.as_str().contains(&format!("disk=\"{path}\""))
         };
         let report = report(&[("fast", &["/dev/a"])]);

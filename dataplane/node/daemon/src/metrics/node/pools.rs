@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use basalt_agent::PoolCounts;
 use basalt_telemetry::Exposition;
 
+use super::detail::Detail;
 use crate::metrics::caches;
 use crate::metrics::values::{count, metric_value};
 
@@ -147,10 +148,10 @@ const COUNTERS: [Words; 10] = [
 ];
 
 /// Writes out the pools by name.
-pub(super) fn expose(pools: &[PoolCounts], exposition: &mut Exposition) {
+pub(super) fn expose(pools: &[PoolCounts], detail: &Detail, exposition: &mut Exposition) {
     let cached: Vec<_> = pools.iter().filter_map(|pool| Some((&*pool.name, pool.cache?))).collect();
     caches::expose("pool", &cached, exposition);
-    expose_space(pools, exposition);
+    expose_space(pools, detail, exposition);
     let mut errors = exposition
         .counter("basalt_disk_checksum_errors_total", "Blocks of the disk that have failed their checksums");
     for pool in pools {
@@ -179,7 +180,8 @@ pub(super) fn expose(pools: &[PoolCounts], exposition: &mut Exposition) {
 }
 
 /// Writes out the space of volumes and snapshots. A deleted volume has a series while its snapshots stay.
-fn expose_space(pools: &[PoolCounts], exposition: &mut Exposition) {
+/// The reserve of a volume and the space of each snapshot are details.
+fn expose_space(pools: &[PoolCounts], detail: &Detail, exposition: &mut Exposition) {
     let all = || pools.iter().flat_map(|pool| pool.space.iter().map(|counts| (&*pool.name, counts)));
     let mut sums = BTreeMap::<_, u64>::new();
     for (pool, counts) in all() {
@@ -196,7 +198,9 @@ fn expose_space(pools: &[PoolCounts], exposition: &mut Exposition) {
         .family("basalt_volume_reserved_bytes", "Free space that the pool holds for the volume's overwrites");
     for (pool, counts) in all().filter(|(_, counts)| counts.snapshot_of.is_none()) {
         let id = counts.id.to_string();
-        family.sample(&[("pool", pool), ("volume_id", &id)], metric_value(counts.space.reserved));
+        if detail.covers(&id) {
+            family.sample(&[("pool", pool), ("volume_id", &id)], metric_value(counts.space.reserved));
+        }
     }
     let mut family = exposition
         .family("basalt_snapshot_exclusive_bytes", "Space that the deletion of the snapshot would free");
@@ -204,7 +208,9 @@ fn expose_space(pools: &[PoolCounts], exposition: &mut Exposition) {
         let Some(volume) = counts.snapshot_of else { continue };
         let (volume, snapshot) = (volume.to_string(), counts.id.to_string());
         let labels = [("pool", pool), ("volume_id", &volume), ("snapshot_id", &snapshot)];
-        family.sample(&labels, metric_value(counts.space.exclusive));
+        if detail.covers(&volume) {
+            family.sample(&labels, metric_value(counts.space.exclusive));
+        }
     }
 }
 
@@ -245,7 +251,7 @@ mod tests {
         };
         let text = |pools: &[PoolCounts]| {
             let mut exposition = Exposition::default();
-            expose(pools, &mut exposition);
+            expose(pools, &Detail::All, &mut exposition);
             exposition.as_str().to_owned()
         };
         let shown = text(std::slice::from_ref(&counts));

@@ -150,3 +150,6 @@ monitoring:
   dashboards: false
   # More labels for these three, by which Prometheus and Grafana select them.
   labels: {}
+  # Ids of the volumes whose details, such as latency buckets, the ServiceMonitor asks for; or [all].
+  # A node with up to 64 volumes shows them unasked.
+  detail: []

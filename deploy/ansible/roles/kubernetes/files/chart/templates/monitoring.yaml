@@ -25,7 +25,12 @@ spec:
     matchLabels: {app.kubernetes.io/name: basalt}
   endpoints:
     # The label `node` of a series names the node that it is about, not the one that was scraped.
-    - {port: metrics, honorLabels: true}
+    - port: metrics
+      honorLabels: true
+      {{- with .Values.monitoring.detail }}
+      params:
+        detail: {{ toJson . }}
+      {{- end }}
 {{- end }}
 {{- if .Values.monitoring.prometheusRule }}
 ---
