@@ -47,18 +47,29 @@ pub(crate) fn collector(driver: Arc<OnceLock<Driver>>, data_dir: PathBuf) -> Col
             let seen = driver.inspect(|state, status| {
                 let mut exposition = Exposition::default();
                 member(&mut exposition, status);
-                if status.role == Role::Leader {
-                    cluster(&mut exposition, state);
-                    nodes(&mut exposition, state);
-                    crate::cordon_gauges::add(&mut exposition, state);
-                    volumes(&mut exposition, state);
-                    replicas(&mut exposition, state);
-                    snapshots(&mut exposition, state);
-                    integrity(&mut exposition, state, Clock::new().now().wall);
+                if status.role != Role::Leader {
+                    return (exposition, None, None);
                 }
-                (exposition, (status.role == Role::Leader).then_some(state).and_then(problem_gauges::prepare))
+                cluster(&mut exposition, state);
+                nodes(&mut exposition, state);
+                crate::cordon_gauges::add(&mut exposition, state);
+                volume_phases(&mut exposition, state);
+                snapshots(&mut exposition, state);
+                orphans(&mut exposition, state);
+                let for_hosts = state.volumes().values().filter(|volume| is_for_hosts(volume));
+                (exposition, Some(for_hosts.cloned().collect::<Vec<_>>()), problem_gauges::prepare(state))
             });
-            let (mut exposition, count) = seen.await.unwrap_or_default();
+            let (mut exposition, copies, count) = seen.await.unwrap_or_default();
+            // A volume has up to 17 series. Formatting them would hold up the member's thread.
+            if let Some(copies) = copies {
+                let write = move || {
+                    volumes(&mut exposition, &copies);
+                    replicas(&mut exposition, &copies);
+                    integrity(&mut exposition, &copies, Clock::new().now().wall);
+                    exposition
+                };
+                exposition = tokio::task::spawn_blocking(write).await.unwrap_or_default();
+            }
             if let Some(count) = count
                 && let Ok(counts) = tokio::task::spawn_blocking(count).await
             {
@@ -138,35 +149,38 @@ fn nodes(exposition: &mut Exposition, state: &State) {
 const PHASES: [&str; 7] =
     ["Creating", "Online", "Unavailable", "Faulted", "Released", "Deleting", "Degraded"];
 
-fn volumes(exposition: &mut Exposition, state: &State) {
+fn volume_phases(exposition: &mut Exposition, state: &State) {
     let mut counts = [0_u32; PHASES.len()];
     for volume in state.volumes().values() {
         counts[phase(&volume.state)] += 1;
     }
     by_phase(exposition, "basalt_volumes", "Volumes by phase", counts);
+}
+
+fn volumes(exposition: &mut Exposition, volumes: &[Volume]) {
     let mut online = exposition.family("basalt_volume_online", "1 if the volume is served");
-    for volume in state.volumes().values().filter(|volume| is_for_hosts(volume)) {
+    for volume in volumes {
         let labels = [("volume", volume.name.as_str()), ("node", volume.placement.node.as_str())];
         online.sample(&labels, if volume.state.is_served() { 1.0 } else { 0.0 });
     }
     let mut full =
         exposition.family("basalt_volume_out_of_space", "1 if a full pool refuses the volume's first writes");
-    for volume in state.volumes().values().filter(|volume| is_for_hosts(volume)) {
+    for volume in volumes {
         let labels = [("volume", volume.name.as_str()), ("node", volume.placement.node.as_str())];
         full.sample(&labels, if volume.out_of_space().is_some() { 1.0 } else { 0.0 });
     }
     let mut size = exposition.family("basalt_volume_size_bytes", "Size of the volume that hosts see");
-    for volume in state.volumes().values().filter(|volume| is_for_hosts(volume)) {
+    for volume in volumes {
         let labels = [("volume", volume.name.as_str()), ("node", volume.placement.node.as_str())];
         size.sample(&labels, float(volume.size.0));
     }
-    volume_info(exposition, state.volumes().values());
+    volume_info(exposition, volumes);
 }
 
-fn volume_info<'a>(exposition: &mut Exposition, volumes: impl Iterator<Item = &'a Volume>) {
+fn volume_info(exposition: &mut Exposition, volumes: &[Volume]) {
     let mut info = exposition
         .family("basalt_volume_info", "Always 1; tells its claim, and the id under which daemons count I/O");
-    for volume in volumes.filter(|volume| is_for_hosts(volume)) {
+    for volume in volumes {
         let id = volume.id.to_string();
         let node = volume.placement.node.as_str();
         // Prometheus drops a label whose value is empty.
@@ -179,7 +193,7 @@ fn volume_info<'a>(exposition: &mut Exposition, volumes: impl Iterator<Item = &'
 }
 
 /// Gauges of the volumes that have or want several replicas.
-fn replicas(exposition: &mut Exposition, state: &State) {
+fn replicas(exposition: &mut Exposition, volumes: &[Volume]) {
     type Value = fn(&Volume) -> f64;
     let families: [(&'static str, &'static str, Value); 4] = [
         ("basalt_volume_replicas_wanted", "Replicas that are asked for", |volume| {
@@ -197,8 +211,7 @@ fn replicas(exposition: &mut Exposition, state: &State) {
     ];
     for (name, help, value) in families {
         let mut family = exposition.family(name, help);
-        for volume in state.volumes().values().filter(|volume| is_for_hosts(volume) && volume.is_replicated())
-        {
+        for volume in volumes.iter().filter(|volume| volume.is_replicated()) {
             family.sample(
                 &[("volume", volume.name.as_str()), ("node", volume.placement.node.as_str())],
                 value(volume),
@@ -207,11 +220,11 @@ fn replicas(exposition: &mut Exposition, state: &State) {
     }
 }
 
-/// Gauges of the volumes with checksums. They include the snapshots; those without a volume share one.
-fn integrity(exposition: &mut Exposition, state: &State, now: Timestamp) {
+/// Gauges of the volumes with checksums. They include the snapshots.
+fn integrity(exposition: &mut Exposition, volumes: &[Volume], now: Timestamp) {
     let mut gauge = |name, help, value: &dyn Fn(&Integrity) -> f64| {
         let mut family = exposition.family(name, help);
-        for volume in state.volumes().values().filter(|volume| is_for_hosts(volume)) {
+        for volume in volumes {
             if let Some(value) = volume.integrity.as_ref().map(value) {
                 family.sample(
                     &[("volume", volume.name.as_str()), ("node", volume.placement.node.as_str())],
@@ -235,6 +248,10 @@ fn integrity(exposition: &mut Exposition, state: &State, now: Timestamp) {
     gauge("basalt_volume_last_scrub_timestamp_seconds", "End of the last complete scrub", &|all| {
         float(all.scrubbed_at.unwrap_or_default().0 / 1_000)
     });
+}
+
+/// One gauge for the lost blocks of all snapshots that have no volume.
+fn orphans(exposition: &mut Exposition, state: &State) {
     let orphans = state.snapshots().values().filter(|snapshot| {
         snapshot.lifecycle == Lifecycle::Active
             && !state.volumes().get(&snapshot.source).is_some_and(is_for_hosts)
@@ -314,7 +331,7 @@ mod tests {
         ] {
             let volume = Volume { claim_record: record.map(Into::into), ..Volume::default() };
             let mut exposition = Exposition::default();
-            volume_info(&mut exposition, std::iter::once(&volume));
+            volume_info(&mut exposition, &[volume]);
             let text = exposition.as_str();
             assert!(text.ends_with(&format!(",claim=\"{claim}\"}} 1\n")), "{text}");
         }
