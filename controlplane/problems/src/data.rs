@@ -7,6 +7,7 @@ use basalt_model::{
 };
 use jiff::Timestamp;
 
+use crate::conditions::CONTROL_PLANE;
 use crate::finding::id;
 use crate::{Finding, Records, Severity, Source, Subject, nodes, phase};
 
@@ -47,7 +48,20 @@ pub(crate) fn findings(records: &Records<'_>) -> Vec<Finding> {
             all.extend(data.damage(snapshot.integrity.as_ref()));
         }
     }
+    all.extend(delayed_replacements(records));
     all
+}
+
+/// Returns one finding for all replacements that an outage delays. The findings of the volumes are listed
+/// below their nodes, whose remedy does not tell of the delay.
+fn delayed_replacements(records: &Records<'_>) -> Option<Finding> {
+    let volumes = records.volumes.iter().map(|volume| &volume.replication);
+    let sets = volumes.chain(records.snapshots.iter().map(|snapshot| &snapshot.replication));
+    let mut problems = sets.filter_map(|set| set.as_ref()?.misplaced.as_ref());
+    Some(Finding::reported(
+        &CONTROL_PLANE,
+        problems.find(|problem| problem.reason == ProblemReason::ReplacementDelayed)?,
+    ))
 }
 
 pub(crate) fn overdue_scrubs(records: &Records<'_>, now: Timestamp) -> Vec<Finding> {

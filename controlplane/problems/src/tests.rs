@@ -344,6 +344,21 @@ fn a_replica_that_blocks_a_drain_is_no_entry_of_its_own() {
 }
 
 #[test]
+fn a_delayed_replacement_is_an_entry_beside_the_state_of_its_volume() {
+    let mut world = World::new();
+    world.volume.state =
+        VolumeState::Degraded { reason: "ReplicaUnavailable".into(), message: String::new() };
+    world.volume.replication = replicas(&[("n1", ReplicaRole::InSync, VolumeHealth::Online)]);
+    world.volume.replication.as_mut().unwrap().misplaced = problem("ReplacementDelayed", "many are lost");
+    let found = BTreeMap::from_iter(world.findings().into_iter().map(|it| (it.id(), it.advice.remedy)));
+    assert_eq!(
+        Vec::from_iter(found.keys()),
+        ["control plane: ReplacementDelayed", "volume db: ReplicaUnavailable"]
+    );
+    assert!(found["control plane: ReplacementDelayed"].contains("Bring the nodes back"));
+}
+
+#[test]
 fn a_volume_for_a_closed_pool_is_told_to_open_it_and_not_to_add_a_disk() {
     type Cause = fn(&mut Node);
     let causes: [(&str, Cause); 3] = [

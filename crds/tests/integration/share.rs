@@ -3,8 +3,8 @@
 use basalt_crds::share::{
     Cause, REPORT_ANNOTATION, REQUEST_ANNOTATION, Report, Request, STATE_ANNOTATION, State,
 };
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
 
 fn assert_round_trip<T: Serialize + DeserializeOwned>(stored: &Value) {

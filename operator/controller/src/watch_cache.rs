@@ -47,6 +47,21 @@ pub struct Touched {
 }
 
 impl Touched {
+    /// Adds the objects that were there before a reset, and are not among the new contents.
+    fn add_gone(&mut self, before: Contents, contents: &Contents) {
+        for volume in before.volumes.values().filter(|it| !contents.volumes.contains_key(&it.id)) {
+            self.volumes.insert(volume.name.to_string());
+            self.add_nodes(volume.placements());
+        }
+        let snapshots = before.snapshots.into_values();
+        for snapshot in snapshots.filter(|seen| !contents.snapshots.contains_key(&seen.id)) {
+            self.snapshots.insert(snapshot.name.to_string());
+            self.add_nodes(snapshot.placements());
+        }
+        let gone = before.nodes.keys().filter(|name| !contents.nodes.contains_key(*name));
+        self.nodes.extend(gone.map(ToString::to_string));
+    }
+
     fn add_nodes<'a>(&mut self, placements: impl Iterator<Item = &'a Placement>) {
         self.nodes.extend(placements.map(|at| at.node.to_string()));
     }
@@ -161,18 +176,7 @@ impl WatchCache {
                 touched.volumes.extend(contents.released_volumes.keys().map(ToString::to_string));
                 touched.snapshots.extend(contents.released_snapshots.keys().map(ToString::to_string));
                 if let Some(before) = contents.before.take() {
-                    for volume in before.volumes.values().filter(|it| !contents.volumes.contains_key(&it.id))
-                    {
-                        touched.volumes.insert(volume.name.to_string());
-                        touched.add_nodes(volume.placements());
-                    }
-                    let snapshots = before.snapshots.into_values();
-                    for snapshot in snapshots.filter(|seen| !contents.snapshots.contains_key(&seen.id)) {
-                        touched.snapshots.insert(snapshot.name.to_string());
-                        touched.add_nodes(snapshot.placements());
-                    }
-                    let gone = before.nodes.keys().filter(|name| !contents.nodes.contains_key(*name));
-                    touched.nodes.extend(gone.map(ToString::to_string));
+                    touched.add_gone(*before, &contents);
                 }
             }
         }

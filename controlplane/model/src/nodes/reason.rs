@@ -129,6 +129,8 @@ reasons! {
     ReleasedNodeNeeded,
     /// Replacement of a disk that cannot go on.
     ReplacementBlocked,
+    /// Replica that is not replaced yet, because many nodes were lost at once.
+    ReplacementDelayed,
     /// Pool of which a disk is being replaced.
     ReplacingDisk,
     /// Target that moved because its replica failed.

@@ -5,16 +5,17 @@
 //!
 //! The scheduler is a reconcile loop that reads the replicated state and never changes it. A volume or
 //! snapshot is queued for a *review* when it or one of its nodes changes, when such a node's daemon goes
-//! silent or comes back, and when one of its timers expires. Volumes whose hosts may be waiting are reviewed
-//! first. A review yields a list of steps, called a [`Decision`]. The leader proposes a batch of decisions as
-//! one raft command, and asks for the next batch only when that command is applied or lost.
+//! silent or comes back, and when one of its timers expires. Failovers are reviewed first (`reviews.rs`). A
+//! review yields a list of steps, called a [`Decision`]. The leader proposes a batch of decisions as one raft
+//! command, and asks for the next batch only when that command is applied or lost.
 //!
 //! # The review of a volume
 //!
 //! 1. Replicas that a node reports and the state does not list are adopted. A default count is raised if
 //!    storage nodes have come. A volume without a mirror gets one if it needs one. After a recovery of the
 //!    control plane, the in-sync set is first verified against the disks. Each of these ends the review.
-//! 2. The replicas are ranked, and the best, up to the wanted count, are *retained* (`repair.rs`).
+//! 2. The replicas are ranked, and the best, up to the wanted count, are *retained* (`repair.rs`). A
+//!    replica that is away for too long is left out, unless many nodes are lost at once (`outage.rs`).
 //! 3. The target is checked (`target.rs`). A failover, a planned move or a change of the in-sync set ends the
 //!    review, since the remaining steps depend on its result.
 //! 4. Out-of-sync replicas are queued for a rebuild (`rebuilds.rs`). The queue is shared by all volumes, and
@@ -47,11 +48,13 @@ mod decision;
 mod evacuation;
 mod locality;
 mod origins;
+mod outage;
 mod rebuilds;
 mod rekey;
 mod relief;
 mod repair;
 mod replacement;
+mod reviews;
 pub(crate) mod rules;
 mod snapshots;
 mod survey;
@@ -73,7 +76,9 @@ use crate::placement::{Arrivals, Service};
 use crate::state::{Change, State};
 use basalt_clock::Random;
 use origins::PlannedCopies;
+use outage::{Outage, OutageWatch};
 use rebuilds::Rebuild;
+use reviews::{ReviewQueues, SHARES};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use timers::Timers;
@@ -91,10 +96,8 @@ const RECHECK_DELAY: Duration = Duration::from_millis(250);
 pub struct Scheduler {
     /// Nodes whose daemons have a session and have sent a message recently.
     responsive: BTreeSet<NodeName>,
-    /// Review queue of high priority: volumes whose hosts may be waiting.
-    urgent: BTreeSet<VolumeId>,
-    /// Review queue of low priority.
-    routine: BTreeSet<VolumeId>,
+    reviews: ReviewQueues,
+    outages: OutageWatch,
     /// State carried between reviews, for the volumes and snapshots that wait for something.
     notes: BTreeMap<VolumeId, Notes>,
     /// Timer queue: the time of the next review of each waiting volume or snapshot.
@@ -143,6 +146,7 @@ struct Batch {
 struct Review<'a> {
     state: &'a State,
     responsive: &'a BTreeSet<NodeName>,
+    outage: Outage,
     id: VolumeId,
     replication: &'a Replication,
     service: Service,
@@ -157,7 +161,11 @@ impl Scheduler {
     pub fn new(state: &State) -> Self {
         let mut scheduler = Self::default();
         scheduler.note_changes(state, &[Change::Cluster]);
-        state.nodes().keys().for_each(|node| scheduler.queue_unlisted(state, node));
+        scheduler.reviews.find_failovers(state);
+        for node in state.nodes().keys() {
+            scheduler.queue_unlisted(state, node);
+            scheduler.outages.note(state, node);
+        }
         scheduler
     }
 
@@ -166,24 +174,27 @@ impl Scheduler {
         for change in changes {
             match change {
                 Change::Cluster => {
-                    self.routine.extend(state.volumes().keys().chain(state.snapshots().keys()))
+                    self.reviews
+                        .push_routine(state.volumes().keys().chain(state.snapshots().keys()).copied());
                 }
                 Change::Node(node) => {
-                    self.routine.extend(state.ids_on(node));
+                    self.reviews.push_routine(state.ids_on(node));
                     self.queue_unlisted(state, node);
                     self.note_pools(state, node);
+                    self.outages.note(state, node);
                 }
                 Change::Volume(id) | Change::VolumeRemoved(id, _) => {
-                    self.urgent.insert(*id);
-                    self.routine.extend(state.data.snapshots_of(*id).map(|snapshot| snapshot.id));
+                    self.reviews.push_urgent(state, [*id]);
+                    self.reviews.push_routine(state.data.snapshots_of(*id).map(|snapshot| snapshot.id));
                 }
                 Change::Snapshot(id) | Change::SnapshotRemoved(id, _) => {
-                    self.routine.insert(*id);
-                    self.routine.extend(state.clones_of(*id).map(|clone| clone.id));
+                    self.reviews.push_routine([*id]);
+                    self.reviews.push_routine(state.clones_of(*id).map(|clone| clone.id));
                 }
                 Change::NodeRemoved(node) => {
                     self.responsive.remove(node);
                     self.lasting_pools.remove(node);
+                    self.outages.note(state, node);
                 }
                 Change::Member(_)
                 | Change::MemberRemoved(_)
@@ -200,9 +211,9 @@ impl Scheduler {
     pub fn set_responsive(&mut self, state: &State, node: &NodeName, responsive: bool) {
         if responsive && !self.responsive.contains(node) {
             self.responsive.insert(node.clone());
-            self.routine.extend(state.ids_on(node));
+            self.reviews.push_routine(state.ids_on(node));
         } else if !responsive && self.responsive.remove(node) {
-            self.urgent.extend(state.ids_on(node));
+            self.reviews.push_urgent(state, state.ids_on(node));
         }
     }
 
@@ -213,8 +224,7 @@ impl Scheduler {
 
     /// Returns true if a review is due. `now` is the running time of this leader.
     pub fn has_work(&self, now: Duration) -> bool {
-        !self.urgent.is_empty()
-            || !self.routine.is_empty()
+        !self.reviews.is_empty()
             || self.wakeups.first().is_some_and(|(due, _)| *due <= now)
             || self.rekeys.is_due(now)
     }
@@ -230,14 +240,15 @@ impl Scheduler {
         random: &mut dyn Random,
     ) -> Vec<Decision> {
         while let Some((_, id)) = self.wakeups.first().filter(|(due, _)| *due <= now) {
-            self.urgent.insert(*id);
+            self.reviews.push_urgent(state, [*id]);
             self.wakeups.pop_first();
         }
+        self.reviews.push_routine(self.outages.update(state, now).flat_map(|node| state.ids_on(node)));
         let mut batch = Batch { reserved, ..Batch::default() };
         let mut decisions = Vec::new();
-        for _ in 0..REVIEWS_MAX {
-            let Some(id) = self.urgent.pop_first().or_else(|| self.routine.pop_first()) else { break };
-            self.routine.remove(&id);
+        for reviewed in 0..REVIEWS_MAX {
+            let spent = (reviewed * SHARES / REVIEWS_MAX).max(decisions.len() * SHARES / DECISIONS_MAX);
+            let Some(id) = self.reviews.pop(spent) else { break };
             self.rekeys.note(state, id);
             let steps = self.review(state, id, now, &mut batch, random);
             decisions.extend(Decision::new(state, id, steps));
@@ -260,14 +271,15 @@ impl Scheduler {
         let known = self.lasting_pools.entry(name.clone()).or_default();
         if !pools().eq(known.iter().map(|(pool, spec)| (pool, spec))) {
             *known = pools().map(|(pool, spec)| (pool.clone(), spec.clone())).collect();
-            self.routine.extend(state.volumes().values().filter(|it| it.awaits_nodes()).map(|it| it.id));
+            self.reviews
+                .push_routine(state.volumes().values().filter(|it| it.awaits_nodes()).map(|it| it.id));
         }
     }
 
     fn queue_unlisted(&mut self, state: &State, node: &NodeName) {
         for id in state.nodes.get(node).into_iter().flat_map(|node| node.observed.unlisted.keys()) {
             self.unlisted.entry(*id).or_default().insert(node.clone());
-            self.urgent.insert(*id);
+            self.reviews.push_urgent(state, [*id]);
         }
     }
 
@@ -322,6 +334,7 @@ impl Scheduler {
                 let mut review = Review {
                     state,
                     responsive,
+                    outage: self.outages.outage(),
                     id,
                     replication,
                     service,

@@ -175,7 +175,9 @@ impl Review<'_> {
                 let tried = replica.role == ReplicaRole::Rebuilding || timers.held(&failing);
                 replica.failure.is_some() && tried && timers.lasted(failing, timeout)
             }
-            _ if replica.internal.provisioned => timers.lasted(unusable, timeout),
+            _ if replica.internal.provisioned => {
+                timers.lasted(unusable, timeout) && !self.outage_delays(replica, goal)
+            }
             _ => timers.lasted(unusable, timeout.min(CREATION_TIMEOUT)),
         }
     }
@@ -227,9 +229,10 @@ impl Review<'_> {
     }
 
     /// Adds a replica if one is missing, two share a zone, or a pool is nearly full. Reports why none can be
-    /// added, or else reports `other`.
+    /// added, or else reports `other`, or a replacement that an outage delays.
     pub(super) fn place(&mut self, goal: &Goal<'_>, retained: &[ReplicaId], other: Option<Problem>) {
         let (state, replication) = (self.state, self.replication);
+        let other = other.or_else(|| self.delayed_replacement(goal));
         let mut kept = replication.replicas.iter().filter(|replica| retained.contains(&replica.id));
         let spread =
             Spread::of(&state.nodes, goal.spread_label, kept.clone().map(|replica| &replica.placement));

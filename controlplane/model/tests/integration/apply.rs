@@ -21,6 +21,7 @@ mod limits;
 mod links;
 mod logins;
 mod newer_disks;
+mod outage;
 mod ownership;
 mod played;
 mod replica_life;

@@ -130,16 +130,21 @@ impl Played {
     }
 
     /// Applies a mutation, and lets everything happen that needs no time.
-    pub(super) fn ask(&mut self, mut mutation: Mutation) -> Result<(), Refusal> {
+    pub(super) fn ask(&mut self, mutation: Mutation) -> Result<(), Refusal> {
+        self.propose(mutation)?;
+        self.pass(0);
+        Ok(())
+    }
+
+    /// Applies a mutation, to which neither the daemons nor the scheduler react yet.
+    pub(super) fn propose(&mut self, mut mutation: Mutation) -> Result<(), Refusal> {
         if let Mutation::CreateVolume { adopt: None, spec, .. } = &mut mutation
             && self.without_checksums
         {
             spec.settings.checksums = spec.settings.checksums.or(Some(false));
         }
         let composed = self.state.compose(&leader(), &BTreeMap::new(), &mut self.random, &mutation)?;
-        self.apply(composed.body)?;
-        self.pass(0);
-        Ok(())
+        self.apply(composed.body).map(drop)
     }
 
     pub(super) fn create(&mut self, n: u8, spec: VolumeSpec) -> Result<(), Refusal> {
@@ -167,11 +172,16 @@ impl Played {
     }
 
     pub(super) fn revive(&mut self, n: u8) {
+        self.reconnect(n);
+        self.pass(0);
+    }
+
+    /// Gives a daemon its session, in which it has not reported yet.
+    pub(super) fn reconnect(&mut self, n: u8) {
         self.down.remove(&n);
         self.apply(Body::BindNodeInstance { node: node(n), instance: instance(n) }).unwrap();
         self.apply(Body::SetNodeLiveness { node: node(n), liveness: Liveness::Live { since: Timestamp(1) } })
             .unwrap();
-        self.pass(0);
     }
 
     pub(super) fn deviate(&mut self, quirk: impl Fn(u8, &mut VolumeObserved) + 'static) {
@@ -182,6 +192,11 @@ impl Played {
     /// Begins the term of another leader, which knows nothing but the stored state.
     pub(super) fn change_leader(&mut self) {
         assert_eq!(State::decode(&self.state.encode().unwrap()).unwrap(), self.state);
+        self.restart_scheduler();
+    }
+
+    /// Changes the leader without the check of the stored state, which is slow in a large cluster.
+    pub(super) fn restart_scheduler(&mut self) {
         (self.scheduler, self.now) = (Scheduler::new(&self.state), Duration::ZERO);
     }
 
@@ -190,29 +205,35 @@ impl Played {
         self.now += Duration::from_secs(seconds);
         for _ in 0..100 {
             let before = self.state.revision();
-            // Standbys miss a target before its deadline for them ends.
-            let target = self.state.volume_named(&name(0)).map(|volume| number(&volume.placement.node));
-            let mut nodes: Vec<_> = self.state.nodes().keys().map(number).collect();
-            nodes.sort_by_key(|n| Some(*n) == target);
-            for n in nodes {
-                let is_heard = !self.down.contains(&n) && !self.unheard.contains(&n);
-                self.scheduler.set_responsive(&self.state, &node(n), is_heard);
-                if !self.down.contains(&n) {
-                    self.answer(n);
-                }
-            }
-            if let Some(actions) = self.scheduler.survey(&self.state, self.now, BTreeMap::new) {
-                self.apply(Body::Survey(actions)).unwrap();
-            }
-            let decisions = self.scheduler.decide(&self.state, self.now, BTreeMap::new(), &mut self.random);
-            if !decisions.is_empty() {
-                self.apply(Body::Schedule(decisions)).unwrap();
-            }
+            self.round(0);
             if self.state.revision() == before {
                 return;
             }
         }
         panic!("no rest: {:#?}", &self.log[self.log.len() - 4..]);
+    }
+
+    /// Lets seconds pass. Then each daemon reports once, and the scheduler proposes one batch.
+    pub(super) fn round(&mut self, seconds: u64) {
+        self.now += Duration::from_secs(seconds);
+        // Standbys miss a target before its deadline for them ends.
+        let target = self.state.volume_named(&name(0)).map(|volume| number(&volume.placement.node));
+        let mut nodes: Vec<_> = self.state.nodes().keys().map(number).collect();
+        nodes.sort_by_key(|n| Some(*n) == target);
+        for n in nodes {
+            let is_heard = !self.down.contains(&n) && !self.unheard.contains(&n);
+            self.scheduler.set_responsive(&self.state, &node(n), is_heard);
+            if !self.down.contains(&n) {
+                self.answer(n);
+            }
+        }
+        if let Some(actions) = self.scheduler.survey(&self.state, self.now, BTreeMap::new) {
+            self.apply(Body::Survey(actions)).unwrap();
+        }
+        let decisions = self.scheduler.decide(&self.state, self.now, BTreeMap::new(), &mut self.random);
+        if !decisions.is_empty() {
+            self.apply(Body::Schedule(decisions)).unwrap();
+        }
     }
 
     fn answer(&mut self, n: u8) {
