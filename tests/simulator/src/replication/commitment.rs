@@ -14,7 +14,7 @@ struct Promise {
     /// The volume itself, or the source of the snapshot.
     volume: VolumeId,
     bytes: u64,
-    /// Part of `bytes` that this step has added: a volume's growth, or all of a snapshot that is new here.
+    /// Part of `bytes` that this step has added: a volume's growth, or all of a snapshot that it orders.
     added_bytes: u64,
 }
 
@@ -63,7 +63,10 @@ fn promises(before: &State, after: &State, node: &NodeName) -> Vec<Promise> {
     });
     let held: BTreeMap<_, _> = footprints(before, node).collect();
     let snapshots = after.snapshots_on(node).map(|snapshot| {
-        let (bytes, former) = (snapshot.footprint.0, held.get(&snapshot.id).copied().unwrap_or(0));
+        // A new copy of a snapshot that was taken before the step needs room like a new replica.
+        let taken = before.snapshots().get(&snapshot.id).filter(|old| old.taken_at.is_some());
+        let former = held.get(&snapshot.id).copied().or(taken.map(|old| old.footprint.0)).unwrap_or(0);
+        let bytes = snapshot.footprint.0;
         Promise { volume: snapshot.source, bytes, added_bytes: bytes.saturating_sub(former) }
     });
     volumes.chain(snapshots).collect()

@@ -299,7 +299,9 @@ impl Volume {
             Some((volume.replication.as_ref()?, usize::from(volume.spec.replicas)))
         });
         let Some((before, after)) = before.zip(after) else { return };
-        let whole = [before, after].iter().any(|(all, wanted)| all.members().count() >= *wanted);
+        let stays = |member: &&Replica| !member.is_lost() && after.0.get(member.id).is_some();
+        let whole =
+            [before, after].iter().any(|(all, wanted)| all.members().filter(stays).count() >= *wanted);
         // The copy that reaches the limit may be added in the same step.
         let added = after.0.replicas.iter().filter(|copy| before.0.get(copy.id).is_none()).count();
         let crowded = before.0.replicas.len() + added >= ReplicaId::PER_VOLUME_MAX;
