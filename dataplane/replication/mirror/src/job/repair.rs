@@ -236,6 +236,8 @@ impl Job {
         Ok(whole.into_lent())
     }
 
+    /// Copies a locked span from one in-sync replica to those that differ or cannot read it, and returns its
+    /// content. It serves where checksums give no verdict (docs/internals/repair.md, "The repair loop").
     pub(super) async fn equalize_from_one(&self, span: Span, repair: Repair) -> Result<Lent, IoError> {
         let Repair { preferred, suspect, mut unreadable } = repair;
         let (source, data) = loop {
