@@ -10,9 +10,9 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Volume, rules};
+use crate::rules;
 
-/// Reason of a Volume that an older operator has created empty, in spite of `spec.restore`.
+/// Reason of a Volume that the operator of 0.1.0 has created empty, in spite of `spec.restore`.
 pub const NOT_RESTORED: &str = "NotRestored";
 
 /// Backup that a volume begins with.
@@ -124,16 +124,4 @@ pub enum RestorePhase {
     Promoting,
     /// The data is complete, and the volume is created from it.
     Restored,
-}
-
-impl Volume {
-    /// Returns true if the volume was created empty although `spec.restore` is set. An older operator shows
-    /// it as blank.
-    #[must_use]
-    pub fn missed_its_restore(&self) -> bool {
-        let status = self.spec.restore.as_ref().and(self.status.as_ref());
-        status.is_some_and(|status| {
-            status.blank || status.conditions.iter().any(|it| it.reason == NOT_RESTORED)
-        })
-    }
 }

@@ -33,6 +33,7 @@ mod iscsi;
 mod key;
 mod kind;
 mod object;
+mod old_objects;
 mod ownership;
 mod ownership_reasons;
 mod proofs;

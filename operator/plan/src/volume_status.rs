@@ -7,11 +7,11 @@ use basalt_model as model;
 use basalt_model::{Problem, Reason, Volume, VolumeState};
 
 use crate::attachments::AttachmentPlan;
-use crate::backup::missed_restore;
 use crate::condition_reason::{ConditionReason, camel_case, refused};
 use crate::draft::{Draft, READY, ResourceStatus, SYNCED, SharedFields};
 use crate::intent::{Rejection, RejectionKind};
 use crate::kind::Pass;
+use crate::old_objects::missed_restore;
 use crate::ownership_reasons::note_earlier_data;
 use crate::volume::Situation;
 use crate::{Event, integrity, integrity_status, iscsi, proofs, rdma, replicas, revert, sockets, space};

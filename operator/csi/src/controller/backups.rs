@@ -175,14 +175,6 @@ pub(super) fn restore_failure(volume: &Volume) -> Option<Status> {
     (!has_data || refusal.code() == Code::NotFound).then_some(refusal)
 }
 
-/// Returns the error for a volume that was created without the data of its backup.
-pub(super) fn not_restored(volume: &Volume) -> Status {
-    Status::failed_precondition(format!(
-        "the operator of release 0.1.0 has created {} empty: restore the backup into another Volume",
-        title(volume)
-    ))
-}
-
 /// Refuses to replace a Backup that was deleted during its upload. The VolumeSnapshotContent keeps its first
 /// handle, and would become ready with a handle that names nothing.
 async fn check_first(call: &Call, parameters: &BTreeMap<String, String>) -> Result<(), Status> {

@@ -91,7 +91,6 @@ fn failure(volume: &Volume) -> Option<Status> {
         return None;
     }
     match status.phase? {
-        _ if volume.missed_its_restore() => Some(backups::not_restored(volume)),
         VolumePhase::Pending if spec.restore.is_some() => backups::restore_failure(volume),
         VolumePhase::Pending => volume.refusal(),
         VolumePhase::Faulted => Some(Status::internal(volume.unmet_conditions())),
@@ -241,18 +240,6 @@ mod tests {
         assert!(!fails(3, false, "Faulted"), "published once");
         assert!(!fails(1, true, "Faulted"), "applied anew from a backup");
         assert!(!fails(1, false, "Unavailable") && !fails(1, false, "Pending"));
-    }
-
-    #[test]
-    fn a_restore_that_came_up_blank_is_given_up() {
-        for blank in [true, false] {
-            let volume = json!({
-                "metadata": {"generation": 1},
-                "spec": {"size": "1Gi", "restore": {"target": "t", "backupId": "a.b"}},
-                "status": {"phase": "Online", "blank": blank},
-            });
-            assert_eq!(failure(&serde_json::from_value(volume).unwrap()).is_some(), blank);
-        }
     }
 
     #[test]

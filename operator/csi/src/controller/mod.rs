@@ -11,6 +11,7 @@ mod create;
 mod group_backups;
 mod groups;
 mod objects;
+mod old_objects;
 mod orphans;
 mod parameters;
 mod publish;
@@ -27,6 +28,7 @@ use tonic::{Request, Response, Status};
 
 pub use self::groups::group_service;
 use self::objects::Objects;
+pub use self::old_objects::label_old_objects;
 pub use self::orphans::collect_groups;
 use crate::v1;
 use crate::v1::controller_server::{Controller, ControllerServer};
@@ -50,18 +52,6 @@ pub const REPLICAS: std::ops::RangeInclusive<u8> = 1..=3;
 /// Returns the controller service.
 pub fn service(kube: kube::Client, defaults: Defaults) -> ControllerServer<impl Controller> {
     ControllerServer::new(Service::new(kube, defaults))
-}
-
-/// Labels the objects of earlier versions so that Velero does not back them up. Retries until that is done.
-pub async fn label_old_objects(kube: kube::Client) {
-    let label = async || {
-        objects::exclude_from_backups::<Volume>(kube.clone()).await?;
-        objects::exclude_from_backups::<Snapshot>(kube.clone()).await
-    };
-    while let Err(error) = label().await {
-        tracing::warn!(reason = error.message(), "old objects are not labelled yet; will try again");
-        tokio::time::sleep(CALL_TIME_MAX).await;
-    }
 }
 
 struct Service {

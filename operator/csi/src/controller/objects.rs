@@ -11,7 +11,7 @@ use kube::runtime::watcher::watch_object;
 use kube::{Api, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
@@ -20,7 +20,7 @@ use crate::errors::{apiserver, is_object_name};
 
 /// Label, with its value, that makes Velero skip an object (`pkg/backup/item_backupper.go`). A restored
 /// `Volume` would grant access to the nodes of its old attachments.
-const NO_BACKUP: (&str, &str) = ("velero.io/exclude-from-backup", "true");
+pub(super) const NO_BACKUP: (&str, &str) = ("velero.io/exclude-from-backup", "true");
 /// Longest name of a `Volume` or `Snapshot`.
 const NAME_BYTES_MAX: usize = 63;
 /// Beginning of a page token. The rest is the last name of the page before, so a token survives restarts and
@@ -52,18 +52,6 @@ pub(super) fn metadata(name: &str, annotations: &[(&str, Option<&str>)]) -> Obje
         annotations: Some(given.collect()),
         ..ObjectMeta::default()
     }
-}
-
-/// Adds [`NO_BACKUP`] to the driver's objects of a kind that lack that label. Another value of it stays.
-pub(super) async fn exclude_from_backups<K: Object>(kube: kube::Client) -> Result<(), Status> {
-    let api = Api::<K>::all(kube);
-    let lacking =
-        ListParams::default().labels(&format!("{}={},!{}", MANAGED_BY_CSI.0, MANAGED_BY_CSI.1, NO_BACKUP.0));
-    let patch = Patch::Merge(json!({"metadata": {"labels": {NO_BACKUP.0: NO_BACKUP.1}}}));
-    for object in api.list_metadata(&lacking).await.map_err(apiserver)? {
-        unless_changed(api.patch(&object.name_any(), &PatchParams::default(), &patch).await)?;
-    }
-    Ok(())
 }
 
 /// An object with the conditions `Ready` and `Synced`.
@@ -312,6 +300,8 @@ pub(super) fn unless_changed<T>(written: kube::Result<T>) -> Result<Option<T>, S
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+
+    use serde_json::json;
 
     use super::*;
 

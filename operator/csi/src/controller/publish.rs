@@ -12,9 +12,8 @@ use kube::{Api, ResourceExt};
 use serde_json::{Map, Value, json};
 use tonic::Status;
 
-use super::backups::not_restored;
 use super::objects::{Object, title};
-use super::{Call, shares};
+use super::{Call, old_objects, shares};
 use crate::capability::{Capability, Mode};
 use crate::context::{CONNECTED_PREFIX, HOST_ID, HOST_NQN, READ_ONLY, required_proof};
 use crate::errors::{apiserver, is_object_name, required};
@@ -283,9 +282,8 @@ pub(super) fn check_usable(volume: &Volume, node: &str, host_nqn: Option<&String
 fn check_restored(volume: &Volume) -> Result<(), Status> {
     let Some(restore) = &volume.spec.restore else { return Ok(()) };
     let title = title(volume);
-    if volume.missed_its_restore() {
-        Err(not_restored(volume))
-    } else if restore.standby {
+    old_objects::check_not_created_empty(volume)?;
+    if restore.standby {
         Err(Status::failed_precondition(format!(
             "{title} is a standby: promote it by setting spec.restore.standby to false"
         )))
@@ -342,7 +340,11 @@ mod tests {
         assert_eq!(step_for_a(&volume, ONCE), Err(Code::Unavailable));
         volume.status.as_mut().unwrap().volume_id = Some("id".to_owned());
         assert_eq!(step_for_a(&volume, ONCE), Ok(Step::Add));
-        volume.status.as_mut().unwrap().blank = true;
+        let ready = json!({
+            "type": "Ready", "status": "False", "reason": "NotRestored", "message": "",
+            "lastTransitionTime": "1970-01-01T00:00:00Z",
+        });
+        volume.status.as_mut().unwrap().conditions.push(serde_json::from_value(ready).unwrap());
         assert_eq!(step_for_a(&volume, ONCE), Err(Code::FailedPrecondition));
     }
 

@@ -38,7 +38,7 @@ pub use self::backups::was_complete;
 pub use self::deletion::needs_lookup;
 use self::job::{Job, State};
 use self::reason::BackupReason;
-pub(crate) use self::restores::{missed_restore, restored_spec, wait_reason};
+pub(crate) use self::restores::{restored_spec, wait_reason};
 pub use self::stores::{BackupKeys, WEB_IDENTITY_ACCOUNT, audience, store_config, token_request};
 pub use self::verification::VERIFIED;
 pub(crate) use self::verification::is_intact;

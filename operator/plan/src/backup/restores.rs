@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_calls::{BackupId, BackupInfo, BackupOrder, Task};
-use basalt_crds::restore::{FetchedOrder, NOT_RESTORED, Restore, RestorePhase, RestoreStatus};
+use basalt_crds::restore::{FetchedOrder, Restore, RestorePhase, RestoreStatus};
 use basalt_crds::{self as crds, Size, VolumeStatus, format_bytes};
 use basalt_model::{
     Bytes, ImportRequest, Lifecycle, Mutation, Snapshot, SnapshotName, Volume, VolumeName, VolumeSpec,
@@ -55,17 +55,6 @@ pub(crate) fn wait_reason(object: &crds::Volume) -> Option<ConditionReason> {
         Some(status) => Some(ConditionReason::new(&status.reason, &status.message)),
         None => Some(ConditionReason::new("Restoring", "the restore has not begun")),
     }
-}
-
-/// Returns the reason for a volume that an older operator has created empty. A recovered control plane may
-/// have forgotten a volume's origin, so the object's own status must lack the restore too.
-pub(crate) fn missed_restore(object: &crds::Volume, present: &Volume) -> Option<ConditionReason> {
-    let began_empty = present.spec.source.is_none() && present.restored_from.is_none();
-    let is_own = present.uid.as_ref().is_some_and(|owner| owner.as_str() == uid(&object.metadata));
-    let message = "an older operator has created this volume EMPTY, without the backup's data: restore into \
-        another Volume, or remove spec.restore to keep this one";
-    (began_empty && is_own && wait_reason(object).is_some())
-        .then(|| ConditionReason::new(NOT_RESTORED, message))
 }
 
 /// Converts the spec of a Volume, with the source, least size and replica count that its restore gives it.
