@@ -117,9 +117,7 @@ impl Pass<'_> {
             }
             Err(_) => return None,
         };
-        let said = status.conditions.iter().find(|it| it.reason == state.reason.as_str());
-        let is_known = said.is_some_and(|it| it.reason != "Ready" || it.message == state.message);
-        if is_known { None } else { self.report(backup, status, phase, state) }
+        self.report(backup, status, phase, state)
     }
 }
 

@@ -216,7 +216,7 @@ impl<'a> Pass<'a> {
     /// Returns the write of a result, unless the Backup has it. The audit makes a repaired backup ready
     /// again, because only its manifest tells of holes.
     fn judge(&self, backup: &Arc<Backup>, state: Status, reason: &str, message: &str) -> Option<Action> {
-        let old = backup.status.as_ref().filter(|old| result(old).is_none_or(|it| it.message != message))?;
+        let old = backup.status.as_ref()?;
         let (mut status, generation) = (old.clone(), backup.metadata.generation.unwrap_or_default());
         let mut conditions = Conditions::new(&old.conditions, generation, self.view.now);
         old.conditions.iter().for_each(|it| conditions.keep(&it.type_));
@@ -226,6 +226,9 @@ impl<'a> Pass<'a> {
             status.phase = Some(BackupPhase::Failed);
         }
         status.conditions = conditions.finish();
+        if result(&status) == result(old) {
+            return None;
+        }
         let events = events::of_transition(&old.conditions, &status.conditions);
         Some(Action::Write(Object::Backup(Arc::clone(backup)), Change::Status(json!(status)), events))
     }

@@ -265,6 +265,16 @@ fn backups_are_ready_only_while_their_store_has_them() {
 }
 
 #[test]
+fn an_audit_corrects_a_status_that_has_the_right_reason() {
+    let mut rig = Rig::new();
+    rig.back_up("b");
+    rig.store.clear();
+    rig.reaches("b", "BackupNotFound");
+    rig.objects.get_mut("b").unwrap()["status"]["phase"] = json!("Ready");
+    rig.until(|rig| rig.status("b")["phase"] == "Failed");
+}
+
+#[test]
 fn routine_probes_of_a_bucket_only_read() {
     let mut rig = Rig::new();
     (0..100).for_each(|_| rig.round());

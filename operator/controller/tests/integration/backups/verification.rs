@@ -61,6 +61,19 @@ fn damage_fails_a_backup_until_a_verification_finds_it_repaired() {
 }
 
 #[test]
+fn a_result_replaces_another_with_the_same_message() {
+    let mut rig = Rig::new();
+    rig.damaged = Some(rig.back_up("bad"));
+    rig.pass_days(7);
+    let conditions = rig.objects.get_mut("bad").unwrap()["status"]["conditions"].as_array_mut().unwrap();
+    let verified = conditions.iter_mut().find(|it| it["type"] == "Verified").unwrap();
+    verified["status"] = json!("Unknown");
+    verified["reason"] = json!("VerificationFailed");
+    rig.pass_days(7);
+    rig.until(|rig| rig.verified("bad") == "BackupDamaged");
+}
+
+#[test]
 fn a_round_that_0_3_has_begun_goes_on_at_its_history() {
     const ROUND: &str = "basalt.storage/verification";
     let mut rig = Rig::new();
