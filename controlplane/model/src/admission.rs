@@ -1,7 +1,7 @@
 //! Admission: the checks for room in a pool.
 
 use crate::checks::SIZE_MAX;
-use crate::data::{ReplicaSet, Volume, VolumeSpec};
+use crate::data::{Need, ReplicaSet, Volume, VolumeSpec};
 use crate::ids::{Bytes, VolumeId};
 use crate::nodes::{CacheRefusal, CommittedSpace, Demand, Node, NodeSpec, Placement, PoolObserved, Room};
 use crate::old_levels::OldRule;
@@ -155,15 +155,19 @@ impl State {
         }
     }
 
-    /// Checks that an existing volume has an in-sync replica that may stay under a new specification.
+    /// Checks that an existing volume keeps its data in the pools that allow a new specification.
     pub(crate) fn check_consent_to_stay(
         &self,
         volume: &Volume,
         spec: &VolumeSpec,
     ) -> Result<(), CacheRefusal> {
-        let sound = volume.replicas().members().filter(|member| !member.is_lost());
-        let verdicts = sound.map(|member| self.check_consent(spec, member.placement));
-        verdicts.reduce(Result::or).unwrap_or_else(|| self.check_consent(spec, &volume.placement))
+        let set = volume.replicas();
+        if set.suffices(Need::Keep, |pool| self.check_consent(spec, pool).is_ok()) {
+            return Ok(());
+        }
+        let sound = set.members().filter(|member| !member.is_lost());
+        let refusal = sound.filter_map(|member| self.check_consent(spec, member.placement).err()).last();
+        refusal.map_or_else(|| self.check_consent(spec, &volume.placement), Err)
     }
 
     /// Refuses a specification under which a pool begins to bar single replicas that it holds. Volumes in the

@@ -197,7 +197,8 @@ pub(crate) fn check_choice(
     let may_serve = |replica: &&Replica| {
         !replica.is_lost() && if in_doubt { !is_fenced(replica) } else { replica.role.is_member() }
     };
-    if let Some(member) = replication.online_members().next().filter(|_| !in_doubt) {
+    if let Some(member) = replication.online_members().next().filter(|_| !in_doubt && replication.can_serve())
+    {
         return Err(format!("the replica on node {} is in sync, so nothing is lost", member.node()));
     }
     if let Some(other) = replication.replicas.iter().find(may_serve) {
