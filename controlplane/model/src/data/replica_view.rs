@@ -122,7 +122,8 @@ impl Snapshot {
     }
 
     /// Returns true if a pool may have the only good copy of a block: the other holders are away, or have bad
-    /// blocks that are not bad everywhere.
+    /// blocks that are not bad everywhere. This estimate is for messages; the scheduler decides by the
+    /// reports of the replicas, which clients do not get.
     pub fn awaits_repair_from(&self, pool: &Placement) -> bool {
         let Some(found) = &self.integrity else { return false };
         let lacks_blocks = |holder: ReplicaView<'_>| {
