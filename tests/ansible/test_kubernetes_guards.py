@@ -80,6 +80,21 @@ def test_a_cluster_with_the_same_names_is_neither_wiped_nor_drained():
         kube_uninstall.check_hosts({"n": machine()}, {})
 
 
+def test_helms_list_says_whether_the_release_exists(monkeypatch):
+    answers = {"list": "[]"}
+    kube = Canned({"clusterrole": {"kind": "ClusterRole"}}, installed={"spec": {}})
+    monkeypatch.setattr(kube, "helm", lambda verb, *_: answers[verb])
+    assert kube_release.read_release(kube) == {}
+    with pytest.raises(KubeError, match="remove it as it was installed"):
+        kube_uninstall.uninstall(kube)
+
+    release = {"info": {"status": "pending-install"}}
+    answers.update(list='[{"name": "basalt"}]', status=json.dumps(release), uninstall="")
+    assert kube_release.read_release(kube) == release
+    kube_uninstall.uninstall(kube)
+    assert [diff["before_header"] for diff in kube.diffs] == ["Helm release basalt"]
+
+
 def test_polling_is_annotated_only_if_the_inventory_changes_it() -> None:
     item = machine(annotations={kube_nodes.POLLING: "busy", "other": "kept"})
     kube = Canned({})

@@ -98,6 +98,12 @@ class Kube:
     def helm(self, *words: str, stdin: object = None) -> str:
         return self._run("helm", "--kube-context", words, stdin, max(self.timeout, COMMAND_SECONDS))
 
+    def has_release(self) -> bool:
+        """Returns true if Helm has a revision of Basalt's release, in any state."""
+        # Helm 3 lists only two states by default, and Helm 4 lacks the flag --all.
+        states = ("--deployed", "--failed", "--pending", "--superseded", "--uninstalling", "--uninstalled")
+        return bool(json.loads(self.helm("list", *states, f"--filter=^{NAME}$", "--output=json")))
+
     def basalt(self, *words: str, seconds: int = COMMAND_SECONDS) -> Json:
         """Runs the plugin. Its settings file is an empty one, since the user's may name another cluster."""
         words = (f"--config={os.devnull}", "--output=json", *words)

@@ -55,7 +55,7 @@ import re
 import time
 from datetime import datetime
 
-from ..module_utils.kube import NAME, CommandError, Json, Kube, KubeError, listed, run_module
+from ..module_utils.kube import NAME, Json, Kube, KubeError, listed, run_module
 from ..module_utils.kube_health import until_ready
 from ..module_utils.kube_pods import PULL_SECRET, ensure_namespace
 
@@ -100,12 +100,9 @@ def converge(kube: Kube) -> None:
 
 def read_release(kube: Kube) -> Json:
     """Returns the last revision; an empty one if there is none."""
-    try:
-        release: Json = json.loads(kube.helm("status", NAME, "--output=json"))
-    except CommandError as error:
-        if "release: not found" in str(error):
-            return {}
-        raise
+    if not kube.has_release():
+        return {}
+    release: Json = json.loads(kube.helm("status", NAME, "--output=json"))
     return {} if release["info"]["status"] == "uninstalled" else release
 
 

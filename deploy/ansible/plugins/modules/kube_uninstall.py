@@ -59,7 +59,6 @@ from ..module_utils.kube import (
     NAME,
     STORAGE_LABEL,
     STORAGE_NODES,
-    CommandError,
     Json,
     Kube,
     KubeError,
@@ -91,18 +90,13 @@ WIPES_MAX = 8
 
 
 def uninstall(kube: Kube) -> None:
-    try:
-        kube.helm("status", NAME)
-    except CommandError as error:
-        if "release: not found" not in str(error):
-            raise
-        if kube.storage_cluster() and kube.get("clusterrole", "basalt-installer"):
-            raise KubeError(f"Basalt is not the Helm release {NAME}: remove it as it was installed") from None
-    else:
+    if kube.has_release():
         # The chart's admission policy refuses this while volumes are attached, also in check mode.
         kube.kubectl("delete", "csidriver", DRIVER, "--ignore-not-found", "--dry-run=server")
         if kube.change(f"Helm release {NAME}", "deployed", None):
             kube.helm("uninstall", NAME)
+    elif kube.storage_cluster() and kube.get("clusterrole", "basalt-installer"):
+        raise KubeError(f"Basalt is not the Helm release {NAME}: remove it as it was installed")
 
     def obstacle() -> str | None:
         pods = kube.items("pods", "--selector=app.kubernetes.io/name=basalt")
