@@ -1,5 +1,7 @@
 """Refusals of the modules of the roles standalone and connect, with a model of the host."""
 
+import subprocess
+import sys
 import uuid
 from pathlib import Path
 
@@ -10,6 +12,7 @@ from ansible_collections.basalt.storage.plugins.modules import (
     connect_access,
     connect_volumes,
     standalone_cordon,
+    standalone_packages,
     standalone_remove_disk,
     standalone_remove_node,
 )
@@ -129,3 +132,26 @@ def test_a_host_is_disconnected_from_a_cluster_that_is_not_upgraded_yet(monkeypa
     params = {"nqn": "nqn.a", "allow": False, "volumes": [{"name": "data", "state": "disconnected"}]}
     assert connect_access.converge(params, False)["diff"]["after"] == {"data": ["nqn.b"]}
     assert sent[-1] == ("change", "volume", "data", "--deny-host=nqn.a")
+
+
+def test_packages_are_installed_only_under_the_lock_of_dpkg(tmp_path, monkeypatch):
+    lock, package = tmp_path / "lock-frontend", tmp_path / "basalt.deb"
+    package.touch()
+    take = f"import fcntl; file = open({str(lock)!r}, 'w'); fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)"
+    was_locked = []
+
+    def dpkg(*_):
+        other = subprocess.run([sys.executable, "-c", take], capture_output=True, check=False)
+        was_locked.append(other.returncode != 0)
+
+    monkeypatch.setattr(standalone_packages, "FRONTEND_LOCK", str(lock))
+    monkeypatch.setattr(standalone_packages, "LOCK_TIMEOUT_S", 0)
+    monkeypatch.setattr(standalone_packages, "run", dpkg)
+    hold = [sys.executable, "-c", f"{take}; print(flush=True); open(0).read()"]
+    with subprocess.Popen(hold, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        holder.stdout.readline()
+        with pytest.raises(BasaltError, match="until dpkg is free"):
+            standalone_packages.install_files([str(package)])
+    standalone_packages.install_files([str(package)])
+    assert was_locked == [True]
+    assert not package.exists()

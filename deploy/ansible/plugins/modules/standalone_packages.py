@@ -22,6 +22,8 @@ options:
 author: The Basalt authors
 """
 
+import fcntl
+import os
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
@@ -41,6 +43,8 @@ OPTIONS: dict[str, Json] = {
 }
 # Time for which another user of dpkg, such as unattended-upgrades, is waited for.
 LOCK_TIMEOUT_S = 300
+# File that each user of dpkg locks first. DPKG_FRONTEND_LOCKED says that the caller has it (dpkg(1)).
+FRONTEND_LOCK = "/var/lib/dpkg/lock-frontend"
 
 
 def converge(params: Json, check_mode: bool) -> Json:
@@ -56,16 +60,20 @@ def converge(params: Json, check_mode: bool) -> Json:
 
 
 def install_files(files: list[str]) -> None:
+    lock = os.open(FRONTEND_LOCK, os.O_RDWR | os.O_CREAT, 0o640)
+
     def left() -> str | None:
         try:
-            run("dpkg", "--force-confold", "--install", *files)
-        except BasaltError as error:
-            if "locked by another process" in str(error):
-                return str(error)
-            raise
+            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except (BlockingIOError, PermissionError):
+            return f"another process has locked {FRONTEND_LOCK}"
         return None
 
-    wait_until("dpkg is free", LOCK_TIMEOUT_S, left)
+    try:
+        wait_until("dpkg is free", LOCK_TIMEOUT_S, left)
+        run("env", "DPKG_FRONTEND_LOCKED=1", "dpkg", "--force-confold", "--install", *files)
+    finally:
+        os.close(lock)
     for file in files:
         Path(file).unlink()
 
