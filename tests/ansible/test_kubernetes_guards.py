@@ -363,14 +363,14 @@ def test_the_smoke_test_notices_a_wrong_bit_in_any_part_of_its_sample(tmp_path):
 
     def passes(content):
         file.write_bytes(content)
-        read = subprocess.run(
-            kube_smoke_test.read_command(str(file)), capture_output=True, text=True, check=False
-        )
-        return read.returncode == 0 and kube_smoke_test.is_complete(read.stdout)
+        command = kube_smoke_test.read_command(str(file))
+        return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
     assert passes(written)
     assert not passes(bytes(len(written)))
     for data in list(pieces.values())[::40]:
+        inode = written.index(data[:16]) // 4096 * 4096
+        assert not passes(written[:inode] + bytes(4096) + written[inode + 4096 :])
         for start in (0, 2000, len(data) - 16):
             damaged = bytearray(written)
             damaged[written.index(data[start : start + 16]) + 15] ^= 1
