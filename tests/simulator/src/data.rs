@@ -1,6 +1,7 @@
 //! Scenario `data`: agents, pools, volumes, NVMe/TCP and hosts on simulated machines, under faults. A script
 //! replaces the control plane, and an oracle checks every read.
 
+pub mod cpu;
 pub mod faults;
 pub mod fleet;
 pub mod imports;

@@ -17,6 +17,7 @@ pub mod everything;
 mod excuses;
 mod faults;
 mod hosts;
+pub mod overload;
 mod owned;
 pub mod recovery;
 pub mod rot;

@@ -42,6 +42,9 @@ pub const ROT: Scenario = Scenario { name: "rot", run: replication::rot::run };
 /// Features and faults of that cluster together. Runs only when it is named.
 pub const EVERYTHING: Scenario = Scenario { name: "everything", run: replication::everything::run };
 
+/// Many volumes on nodes that are starved of CPU. Runs only when it is named.
+const OVERLOAD: Scenario = Scenario { name: "overload", run: replication::overload::run };
+
 /// NVMe over RDMA on the fake provider. Runs only when it is named.
 const RDMA: Scenario = Scenario { name: "rdma", run: rdma::run };
 
@@ -69,6 +72,7 @@ pub const ALL: &[Scenario] = &[
     REPLICATION,
     ROT,
     EVERYTHING,
+    OVERLOAD,
     VHOST,
     VHOST_SCSI,
     Scenario { name: "vhost-migration", run: |seed| Ok(vhost::run_migration(seed)) },

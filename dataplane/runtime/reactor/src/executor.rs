@@ -112,8 +112,9 @@ impl Tasks {
     }
 }
 
-/// Polls the tasks that are ready now, each once; those that they wake run in the next turn.
-pub(crate) fn run_ready(tasks: &RefCell<Tasks>, shared: &Shared) -> bool {
+/// Polls the tasks that are ready now, each once; those that they wake run in the next turn. Returns their
+/// number.
+pub(crate) fn run_ready(tasks: &RefCell<Tasks>, shared: &Shared) -> usize {
     let count = shared.ready_len();
     for _ in 0..count {
         let Some(id) = shared.take_ready() else { break };
@@ -133,7 +134,7 @@ pub(crate) fn run_ready(tasks: &RefCell<Tasks>, shared: &Shared) -> bool {
         // Dropped here, where no borrow is held: a future's drop may spawn or abort.
         drop(ended);
     }
-    count > 0
+    count
 }
 
 /// Drops all tasks: at the end of the reactor, as tasks hold handles to it.

@@ -127,7 +127,7 @@ fn a_woken_task_wakes_a_sleeping_reactor() {
             let rig = Rig::new(1);
             let waker = rig.wake_from_a_thread(queued);
             while rig.tasks.borrow().len() > 0 {
-                if !run_ready(&rig.tasks, &rig.shared) {
+                if run_ready(&rig.tasks, &rig.shared) == 0 {
                     rig.rest();
                 }
             }

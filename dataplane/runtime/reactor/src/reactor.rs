@@ -68,6 +68,8 @@ pub struct Turn {
     pub progress: Progress,
     /// Time at which the next timer is due.
     pub next_timer: Option<Instant>,
+    /// Number of the tasks that were polled.
+    pub tasks: usize,
 }
 
 /// Messages from other threads that one turn takes, so that they cannot starve I/O.
@@ -160,13 +162,13 @@ impl Reactor {
             local.disks.borrow_mut().deliver(&mut self.reaped);
             progress = Progress::Busy;
         }
+        progress = progress.or(self.take_messages()).or(fire_timers(local, now));
+        let tasks = run_ready(&local.tasks, &local.shared);
         progress = progress
-            .or(self.take_messages())
-            .or(fire_timers(local, now))
-            .or(Progress::busy_if(run_ready(&local.tasks, &local.shared)))
+            .or(Progress::busy_if(tasks > 0))
             .or(run_pollers(&local.pollers))
             .or(Progress::busy_if(local.shared.ready_len() > 0));
-        Turn { progress, next_timer: local.timers.borrow().next() }
+        Turn { progress, next_timer: local.timers.borrow().next(), tasks }
     }
 
     /// Turns until [`Remote::stop`] or [`Handle::stop`] is called, sleeping as the options say. May be called

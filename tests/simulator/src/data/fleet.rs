@@ -1,9 +1,10 @@
 //! Simulated machines with one process each, polled in an order that the seed decides.
 
+use crate::data::cpu::Cpu;
 use crate::run::Violation;
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_reactor::sim::{NodeId, World, WorldOptions};
-use basalt_reactor::{Handle, Polling, Progress, Reactor, ReactorOptions};
+use basalt_reactor::{Handle, Lane, Polling, Progress, Reactor, ReactorOptions};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -24,6 +25,8 @@ struct Machine {
     /// Next timer, in the time of the world.
     timer: Option<Instant>,
     paused_until: Option<Instant>,
+    /// `None` for a machine whose turns take no time.
+    cpu: Option<Cpu>,
     busy: bool,
     turns: u32,
 }
@@ -58,6 +61,7 @@ impl Fleet {
             reactors: Vec::new(),
             timer: None,
             paused_until: None,
+            cpu: None,
             busy: false,
             turns: 0,
         });
@@ -125,6 +129,11 @@ impl Fleet {
         self.machines[machine.0].paused_until = Some(until);
     }
 
+    /// Gives the machine a share of a CPU, or with `None` all the time that it wants.
+    pub fn starve(&mut self, machine: MachineId, cpu: Option<Cpu>) {
+        self.machines[machine.0].cpu = cpu.inspect(|cpu| cpu.visits.clear());
+    }
+
     /// Marks the machine for a turn: its reactor got work from outside.
     pub fn poke(&mut self, machine: MachineId) {
         self.machines[machine.0].busy = true;
@@ -162,7 +171,14 @@ impl Fleet {
     }
 
     fn turn(&mut self, index: usize) -> Result<(), Violation> {
-        let machine = &mut self.machines[index];
+        let (machine, now) = (&mut self.machines[index], self.world.now());
+        if let Some(slice) = machine.cpu.as_ref().map(|cpu| cpu.runs_at(now)).filter(|slice| *slice > now) {
+            machine.paused_until = Some(slice);
+            return Ok(());
+        }
+        let (world, node) = (&self.world, machine.node);
+        let jobs = || world.offloaded(node, Lane::Known) + world.offloaded(node, Lane::Strangers);
+        let (jobs_before, mut tasks) = (jobs(), 0);
         if machine.reactors.len() > 1 && self.random.chance(1, 2) {
             machine.reactors.rotate_left(1);
         }
@@ -170,10 +186,14 @@ impl Fleet {
         (machine.busy, machine.timer) = (false, None);
         for reactor in &mut machine.reactors {
             let turn = reactor.turn();
+            tasks += turn.tasks as u64;
             machine.busy |= turn.progress == Progress::Busy;
             if let Some(next) = turn.next_timer.map(|next| clock.reaches(next)) {
                 machine.timer = Some(machine.timer.map_or(next, |timer| timer.min(next)));
             }
+        }
+        if let Some(cpu) = &machine.cpu {
+            machine.paused_until = Some(cpu.charge(now, tasks, jobs() - jobs_before));
         }
         machine.turns += 1;
         if machine.turns > TURNS_MAX {

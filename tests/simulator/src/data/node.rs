@@ -60,6 +60,8 @@ pub struct Node {
     pub config: AgentConfig,
     /// Layers on the volumes that it serves.
     pub layers: Vec<Rc<dyn basalt_agent::LayerBuilder>>,
+    /// Exporters beside that of its target.
+    pub exporters: Vec<Rc<dyn Exporter>>,
     target: Rc<dyn Target>,
     handle: Option<Handle>,
 }
@@ -80,6 +82,7 @@ impl Node {
             reactors: 1,
             config: AgentConfig::default(),
             layers: Vec::new(),
+            exporters: Vec::new(),
             target,
             handle: None,
         }
@@ -96,7 +99,7 @@ impl Node {
         let ports = Ports {
             disks: Rc::new(Disks { handle: handle.clone(), memory: Rc::clone(&self.memory) }),
             layers: self.layers.clone(),
-            exporters: vec![exporter],
+            exporters: [exporter].into_iter().chain(self.exporters.iter().cloned()).collect(),
             listeners,
             store: Rc::new(Store { handle: handle.clone(), memory: Rc::clone(&self.memory) }),
             reporter: Rc::new(Reports { memory: Rc::clone(&self.memory) }),

@@ -90,15 +90,19 @@ pub(super) struct World {
 
 impl World {
     /// Starts a cluster without volumes.
-    pub(super) fn new(mut random: SeededRandom, level: FeatureLevel) -> Self {
+    pub(super) fn new(random: SeededRandom, level: FeatureLevel) -> Self {
+        Self::with_nodes(random, level, &[3, 3, 4, 4, 4, 5, 6, 7])
+    }
+
+    /// Like [`Self::new`], with one of these numbers of nodes.
+    pub(super) fn with_nodes(mut random: SeededRandom, level: FeatureLevel, counts: &[usize]) -> Self {
         let mut options = WorldOptions::default();
         options.network.connect_timeout = Duration::from_secs(5);
         // A slow disk is a fault here: checkers must know why a member was dropped.
         options.disk.stall = Chance::NEVER;
         let mut fleet = Fleet::new(options, &mut random);
         let meters = Meters::default();
-        let (count, large_of_four) =
-            (pick(&mut random, &[3, 3, 4, 4, 4, 5, 6, 7]), pick(&mut random, &[0, 1, 3, 3, 4]));
+        let (count, large_of_four) = (pick(&mut random, counts), pick(&mut random, &[0, 1, 3, 3, 4]));
         let blocks = block_sizes(count, large_of_four, &mut random);
         let nodes: Vec<Node> = (0..count)
             .map(|number| new_node(number, &mut fleet, &meters, blocks[number], &mut random))

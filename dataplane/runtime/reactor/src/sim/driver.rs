@@ -59,7 +59,8 @@ impl Driver for SimDriver {
         self.secrets.fill(bytes);
     }
 
-    fn offload(&mut self, _: Lane, job: Box<dyn FnOnce() + Send>) -> bool {
+    fn offload(&mut self, lane: Lane, job: Box<dyn FnOnce() + Send>) -> bool {
+        self.world.state.borrow_mut().nodes[self.node.0 as usize].offloaded[lane as usize] += 1;
         job();
         true
     }

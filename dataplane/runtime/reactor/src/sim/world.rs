@@ -15,6 +15,7 @@ use super::disks::{Chance, DiskFailures, DiskFaults, Disks};
 use super::drift::DriftingClock;
 use super::driver::SimDriver;
 use super::network::{Arrival, LinkFaults, Network, Side};
+use crate::Lane;
 use crate::driver::SocketId;
 
 /// A machine of a world.
@@ -108,6 +109,8 @@ pub(super) struct Node {
     /// Someone answers for the machine, be it only to refuse.
     pub(super) up: bool,
     pub(super) clock: DriftingClock,
+    /// Jobs that its helper threads have done, for each [`Lane`].
+    pub(super) offloaded: [u64; 2],
     /// Drivers of the processes that run.
     drivers: Vec<usize>,
 }
@@ -270,6 +273,7 @@ impl World {
             incarnation: 0,
             up: true,
             clock: DriftingClock::TRUE,
+            offloaded: [0; 2],
             drivers: Vec::new(),
         });
         NodeId(id)
@@ -313,6 +317,12 @@ impl World {
     pub fn has_activity(&self, node: NodeId) -> bool {
         let state = self.state.borrow();
         state.node(node).drivers.iter().any(|driver| state.drivers[*driver].activity)
+    }
+
+    /// Number of the jobs that a machine has given to the helper threads of a lane.
+    #[must_use]
+    pub fn offloaded(&self, node: NodeId, lane: Lane) -> u64 {
+        self.state.borrow().node(node).offloaded[lane as usize]
     }
 
     /// Ends all processes of a machine at once, as SIGKILL does. Completed disk operations stay; each
