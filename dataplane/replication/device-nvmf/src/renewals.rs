@@ -1,22 +1,28 @@
 //! Batching of the lease renewals that one reactor sends to one node (docs/internals/replication-protocol.md,
-//! "Leases"). A batch can only grant leases: after any other outcome, each link asks by itself.
+//! "Leases").
+//!
+//! A batch travels on the link of its first renewal. If it is late, either that link has stalled or the node
+//! is slow. So the other renewals are sent again as one batch, on the next link, and the first call stays
+//! open. A slow node thus gets a few more calls, and never one for each volume. A batch can only grant
+//! leases: after any other answer, each of its links asks by itself.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use basalt_clock::{Instant, mark, planted};
+use basalt_clock::{mark, planted};
 use basalt_nvmf_tcp::host::TcpHostOptions;
 use basalt_reactor::Handle;
 use basalt_replica_wire::{CallError, LocalFuture, Renewal, Reply};
 use futures::channel::oneshot;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 
-/// Longest wait for the answer to a batch. The former leases then still have more than half a second.
-const TIMEOUT: Duration = Duration::from_millis(200);
-/// Time without batches after one that the node did not answer, or that failed.
-const PAUSE: Duration = Duration::from_secs(5);
+/// Time after which a batch is sent again. The former leases then still have more than half a second. It
+/// doubles with each repetition.
+const REPEAT_AFTER: Duration = Duration::from_millis(200);
 
 /// Batchers by address. Links over RDMA have their own, so that no session of a link with TLS travels
 /// unencrypted.
@@ -27,13 +33,20 @@ pub(crate) struct Batcher {
     handle: Handle,
     /// Batch that has not been sent yet.
     open: RefCell<Weak<RefCell<Batch>>>,
-    paused_until: Cell<Instant>,
     /// The reactor keeps this table only while it is held.
     _table: Rc<Batchers>,
 }
 
-/// Renewals with their waiters. Dropping a waiter tells it that it has no lease.
-type Batch = Vec<(Renewal, oneshot::Sender<()>)>;
+type Batch = Vec<Waiter>;
+type Answer = Result<Reply, CallError>;
+
+/// Renewal in a batch. Dropping it tells its link that it has no lease.
+struct Waiter {
+    renewal: Renewal,
+    /// Makes a call on the renewal's link.
+    call: Box<dyn Fn(Vec<u8>) -> LocalFuture<Answer>>,
+    granted: oneshot::Sender<()>,
+}
 
 impl Batcher {
     /// Returns the batcher that a link with these settings shares with others.
@@ -41,11 +54,9 @@ impl Batcher {
         let table: Rc<Batchers> = handle.singleton(Rc::default);
         let (mut batchers, key) = (table.borrow_mut(), (options.address, options.host.tls.is_some()));
         batchers.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let paused_until = Cell::new(Instant::ORIGIN);
             let batcher = Rc::new(Self {
                 handle: handle.clone(),
                 open: RefCell::default(),
-                paused_until,
                 _table: Rc::clone(&table),
             });
             batchers.retain(|_, other| other.strong_count() > 0);
@@ -54,50 +65,68 @@ impl Batcher {
         })
     }
 
-    /// Adds a renewal to the batch of this turn, and returns true if it was granted. A batch is sent by the
-    /// `call` of its first renewal.
+    /// Adds a renewal to the batch of this turn, and returns true if it was granted. `call` makes a call on
+    /// the renewal's link.
     pub(crate) async fn renew(
-        self: &Rc<Self>,
+        &self,
         renewal: Renewal,
-        call: impl FnOnce(Vec<u8>) -> LocalFuture<Result<Reply, CallError>> + 'static,
+        call: impl Fn(Vec<u8>) -> LocalFuture<Answer> + 'static,
     ) -> bool {
-        if self.handle.now() < self.paused_until.get() {
-            return false;
-        }
-        let (waiter, granted) = oneshot::channel();
+        let (granted, outcome) = oneshot::channel();
+        let waiter = Waiter { renewal, call: Box::new(call), granted };
         let open = self.open.borrow().upgrade().filter(|batch| batch.borrow().len() < Renewal::PER_CALL_MAX);
-        open.unwrap_or_else(|| self.begin(call)).borrow_mut().push((renewal, waiter));
-        granted.await.is_ok()
+        open.unwrap_or_else(|| self.begin()).borrow_mut().push(waiter);
+        outcome.await.is_ok()
     }
 
-    fn begin(
-        self: &Rc<Self>,
-        call: impl FnOnce(Vec<u8>) -> LocalFuture<Result<Reply, CallError>> + 'static,
-    ) -> Rc<RefCell<Batch>> {
+    fn begin(&self) -> Rc<RefCell<Batch>> {
         let batch = Rc::<RefCell<Batch>>::default();
         self.open.replace(Rc::downgrade(&batch));
-        let (this, collected) = (Rc::clone(self), Rc::clone(&batch));
+        let (handle, collected) = (self.handle.clone(), Rc::clone(&batch));
         drop(self.handle.spawn(async move {
-            let (renewals, waiters): (Vec<_>, Vec<_>) = collected.take().into_iter().unzip();
+            let batch = collected.take();
             drop(collected);
-            if renewals.len() > 1 && this.is_granted(call(Renewal::encode(&renewals))).await {
-                mark!("link-renewals-shared");
-                // A waiter whose session has ended is gone.
-                waiters.into_iter().for_each(|waiter| waiter.send(()).unwrap_or_default());
+            if batch.len() > 1 {
+                send(&handle, batch).await;
             }
         }));
         batch
     }
+}
 
-    async fn is_granted(&self, call: LocalFuture<Result<Reply, CallError>>) -> bool {
-        match self.handle.timeout(TIMEOUT, call).await {
-            Some(Ok(Reply::Done)) => true,
-            None if planted!("link-unanswered-renewal-counts") => true,
-            Some(Err(CallError::NoSession)) => false,
-            _ => {
-                self.paused_until.set(self.handle.now() + PAUSE);
-                false
+/// Sends a batch until one call is answered, and waits for the calls that others still depend on. The call
+/// on a waiter's link covers that waiter and all later ones.
+async fn send(handle: &Handle, mut batch: Batch) {
+    let (mut calls, mut timeout) = (FuturesUnordered::new(), REPEAT_AFTER);
+    for first in 0..batch.len() {
+        // A session that has ended may have released its lease.
+        let wanted = batch[first..].iter().filter(|waiter| !waiter.granted.is_canceled());
+        let renewals: Vec<_> = wanted.map(|waiter| waiter.renewal).collect();
+        calls.push((batch[first].call)(Renewal::encode(&renewals)).map(move |answer| (first, answer)));
+        match handle.timeout(timeout, calls.next()).await.flatten() {
+            Some((first, answer)) => {
+                settle(&mut batch, first, &answer);
+                break;
             }
+            None if planted!("link-unanswered-renewal-counts") => {
+                return settle(&mut batch, 0, &Ok(Reply::Done));
+            }
+            None => timeout = timeout.saturating_mul(2),
         }
+    }
+    while !batch.is_empty()
+        && let Some((first, answer)) = calls.next().await
+    {
+        settle(&mut batch, first, &answer);
+    }
+}
+
+/// Passes the answer to a call on to the waiters from `first` on.
+fn settle(batch: &mut Batch, first: usize, answer: &Answer) {
+    let covered = batch.split_off(first.min(batch.len()));
+    if *answer == Ok(Reply::Done) {
+        mark!("link-renewals-shared");
+        // A waiter whose session has ended is gone.
+        covered.into_iter().for_each(|waiter| waiter.granted.send(()).unwrap_or_default());
     }
 }

@@ -7,7 +7,7 @@ use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial, replica_nqn};
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
 use basalt_nvmf_target::{Answer, Answered, CallHandler};
 use basalt_replica_wire::{Call, CallError, Link, Renewal, Reply, Session, decode_call, encode_answer};
-use futures::future::join_all;
+use futures::future::{join, join_all};
 
 use crate::keys::export_member;
 use crate::scene::{SECOND, Scene, address, play};
@@ -20,6 +20,8 @@ struct Node(Mutex<State>);
 struct State {
     fenced: Option<u64>,
     stalled: Option<u64>,
+    /// True if all calls are held.
+    is_slow: bool,
     /// Number of leases in each call so far.
     calls: Vec<usize>,
     held: Vec<Answered>,
@@ -33,7 +35,7 @@ impl CallHandler for Node {
             Err(_) => vec![Some(decode_call(&call).unwrap().0.mirror)],
         };
         state.calls.push(mirrors.len());
-        let answer = if mirrors[0] == state.stalled {
+        let answer = if state.is_slow || mirrors[0] == state.stalled {
             return state.held.push(answered);
         } else if mirrors.contains(&state.fenced) {
             Err(CallError::NoSession)
@@ -67,8 +69,7 @@ impl Rig {
 
     /// Renews all leases. Returns the links that have none in time, and the sizes of the calls.
     async fn round(&self) -> (Vec<usize>, Vec<usize>) {
-        let calls =
-            self.links.iter().map(|link| self.scene.handle.timeout(SECOND / 2, link.call(Call::Lease)));
+        let calls = self.links.iter().map(|link| self.scene.handle.timeout(SECOND, link.call(Call::Lease)));
         let answers = join_all(calls).await;
         let without = (0..answers.len()).filter(|link| answers[*link] != Some(Ok(Reply::Done)));
         let mut sizes = std::mem::take(&mut self.node.0.lock().unwrap().calls);
@@ -104,10 +105,23 @@ fn a_fenced_volume_costs_no_other_its_lease() {
 fn a_stalled_link_costs_no_other_its_lease() {
     play(async |scene| {
         let rig = Rig::new(scene, 3, State { stalled: Some(0), ..State::default() }).await;
-        assert_eq!(rig.round().await, (vec![0], vec![1, 1, 1, 3]));
-        assert_eq!(rig.round().await, (vec![0], vec![1, 1, 1]));
+        assert_eq!(rig.round().await, (vec![0], vec![2, 3]));
         rig.node.0.lock().unwrap().stalled = None;
-        rig.scene.handle.sleep(5 * SECOND).await;
         assert_eq!(rig.round().await, (vec![], vec![3]));
+    });
+}
+
+#[test]
+fn a_slow_node_gets_no_call_for_each_volume() {
+    play(async |scene| {
+        let rig = Rig::new(scene, 10, State { is_slow: true, ..State::default() }).await;
+        let answer_first_call = async {
+            rig.scene.handle.sleep(SECOND * 9 / 10).await;
+            let state = &mut *rig.node.0.lock().unwrap();
+            state.is_slow = false;
+            state.held.remove(0)(Answer { bytes: encode_answer(&Ok(Reply::Done)), device: None });
+        };
+        assert_eq!(join(rig.round(), answer_first_call).await.0, (vec![], vec![8, 9, 10]));
+        assert_eq!(rig.round().await, (vec![], vec![10]));
     });
 }
