@@ -22,6 +22,9 @@ pub trait Dialer {
     fn is_queued(&self) -> bool {
         false
     }
+
+    /// True while the node of a replica still grants leases, of any volume, but late.
+    fn is_slow(&self, replica: ReplicaId) -> bool;
 }
 
 /// Connection for one session. The caller enforces deadlines: it may drop any future, and the call may still

@@ -16,6 +16,8 @@ use basalt_ids::VolumeId;
 use basalt_nvmf_tcp::host::TcpHostOptions;
 use basalt_reactor::Handle;
 
+use crate::renewals::is_slow;
+
 /// Most connections under way to one address. Further ones wait.
 const RUNNING_MAX: usize = 16;
 /// Time without a successful connection after which a queue counts as stuck.
@@ -30,15 +32,16 @@ pub(crate) enum Purpose {
     Link(VolumeId),
 }
 
-/// True while a new link of `volume` waits on this reactor behind others that succeed. The wait then says
-/// nothing about the replica.
+/// True while a new link of `volume` waits on this reactor behind others that succeed, or whose node is
+/// slow. The wait then says nothing about the replica.
 #[must_use]
 pub fn is_queued(handle: &Handle, volume: VolumeId) -> bool {
     let queues: Rc<Queues> = handle.singleton(Rc::default);
     let (links, peers) = (queues.links.borrow(), queues.peers.borrow());
     links.range((volume, 0)..=(volume, u64::MAX)).any(|((_, number), address)| {
         let peer = peers.get(address).filter(|peer| peer.waiting.contains_key(&(true, *number)));
-        peer.and_then(|peer| peer.succeeded).is_some_and(|at| handle.now().since(at) < STUCK_AFTER)
+        let moves = |peer: &Peer| peer.succeeded.is_some_and(|at| handle.now().since(at) < STUCK_AFTER);
+        peer.is_some_and(|peer| moves(peer) || is_slow(handle, *address))
     })
 }
 

@@ -21,5 +21,6 @@ pub use handshakes::is_queued;
 pub use link::{RemoteReplica, dial};
 pub use multipath::MultipathVolume;
 pub use names::replica_nqn;
+pub use renewals::is_slow;
 pub use secret::LinkSecret;
 pub use target_link::TargetLink;

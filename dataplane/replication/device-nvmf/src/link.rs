@@ -168,11 +168,12 @@ impl Link for RemoteLink {
         }
         let (admin, batcher, renewal) = (Rc::clone(&self.admin), Rc::clone(&self.batcher), self.renewal);
         Box::pin(async move {
-            let carrier = Rc::clone(&admin);
-            if batcher.renew(renewal, move |bytes| carrier.call(bytes, false)).await {
-                return Ok(Reply::Done);
-            }
-            admin.call(encode_call(session, &Call::Lease), false).await
+            let (carrier, asked) = (Rc::clone(&admin), admin.handle.now());
+            let answer = match batcher.renew(renewal, move |bytes| carrier.call(bytes, false)).await {
+                true => Ok(Reply::Done),
+                false => admin.call(encode_call(session, &Call::Lease), false).await,
+            };
+            answer.inspect(|_| batcher.note_grant(asked))
         })
     }
 

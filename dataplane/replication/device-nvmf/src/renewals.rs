@@ -6,13 +6,13 @@
 //! open. A slow node thus gets a few more calls, and never one for each volume. A batch can only grant
 //! leases: after any other answer, each of its links asks by itself.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use basalt_clock::{mark, planted};
+use basalt_clock::{Instant, mark, planted};
 use basalt_nvmf_tcp::host::TcpHostOptions;
 use basalt_reactor::Handle;
 use basalt_replica_wire::{CallError, LocalFuture, Renewal, Reply};
@@ -23,16 +23,31 @@ use futures::{FutureExt, StreamExt};
 /// Time after which a batch is sent again. The former leases then still have more than half a second. It
 /// doubles with each repetition.
 const REPEAT_AFTER: Duration = Duration::from_millis(200);
+/// Time after which a grant is late. A grant needs no disk, so it shows a slow node or network.
+const LATE_AFTER: Duration = Duration::from_millis(100);
+/// Time for which a node counts as slow after a late grant. It is no longer than a mirror's deadline, so a
+/// slow node that dies is dropped as soon as any other.
+const SLOW_FOR: Duration = Duration::from_secs(3);
 
 /// Batchers by address. Links over RDMA have their own, so that no session of a link with TLS travels
 /// unencrypted.
 type Batchers = RefCell<BTreeMap<(SocketAddr, bool), Weak<Batcher>>>;
+
+/// True if the node at `address` still grants leases to this reactor, but late.
+#[must_use]
+pub fn is_slow(handle: &Handle, address: SocketAddr) -> bool {
+    let table: Rc<Batchers> = handle.singleton(Rc::default);
+    let batchers = table.borrow();
+    let mut found = batchers.range((address, false)..=(address, true)).filter_map(|(_, it)| it.upgrade());
+    found.any(|batcher| handle.now() < batcher.slow_until.get())
+}
 
 /// Collector of the renewals to one node.
 pub(crate) struct Batcher {
     handle: Handle,
     /// Batch that has not been sent yet.
     open: RefCell<Weak<RefCell<Batch>>>,
+    slow_until: Cell<Instant>,
     /// The reactor keeps this table only while it is held.
     _table: Rc<Batchers>,
 }
@@ -57,6 +72,7 @@ impl Batcher {
             let batcher = Rc::new(Self {
                 handle: handle.clone(),
                 open: RefCell::default(),
+                slow_until: Cell::new(Instant::ORIGIN),
                 _table: Rc::clone(&table),
             });
             batchers.retain(|_, other| other.strong_count() > 0);
@@ -77,6 +93,13 @@ impl Batcher {
         let open = self.open.borrow().upgrade().filter(|batch| batch.borrow().len() < Renewal::PER_CALL_MAX);
         open.unwrap_or_else(|| self.begin()).borrow_mut().push(waiter);
         outcome.await.is_ok()
+    }
+
+    /// Notes that the node has just granted a lease that was asked for at `asked`.
+    pub(crate) fn note_grant(&self, asked: Instant) {
+        if self.handle.now().since(asked) >= LATE_AFTER {
+            self.slow_until.set(self.handle.now() + SLOW_FOR);
+        }
     }
 
     fn begin(&self) -> Rc<RefCell<Batch>> {

@@ -470,6 +470,9 @@ impl State {
                 responsive &= !slot.pending;
             }
         }
+        if self.slots.iter().any(|(_, slot)| slot.age > DEADLINE_TICKS) {
+            queue.shared.urgent_until.store((queue.handle.now() + settings.deadline).as_nanos(), SeqCst);
+        }
         let mut late = 0;
         for (_, slot) in self.slots.iter_mut().filter(|(_, slot)| responsive & !slot.pending != 0) {
             for index in indexes(slot.pending & slot.admitted) {

@@ -152,6 +152,9 @@ pub(crate) struct Shared {
     /// Signal for the coordinator's tasks.
     pub(crate) wake_tasks: Signal,
     pub(crate) guard: Arc<LatencyGuard>,
+    /// Time until which no replica is excused as slow, in nanoseconds. A request that has waited for longer
+    /// than the deadline sets it.
+    pub(crate) urgent_until: AtomicU64,
     pub(crate) repaired_reads: AtomicU64,
     pub(crate) member_failures: AtomicU64,
 }
@@ -188,6 +191,7 @@ impl Shared {
             view_changed: Signal::default(),
             wake_tasks: Signal::default(),
             guard,
+            urgent_until: AtomicU64::new(0),
             repaired_reads: AtomicU64::new(0),
             member_failures: AtomicU64::new(0),
         }

@@ -63,6 +63,13 @@ impl Dialer for NodeDialer {
     fn is_queued(&self) -> bool {
         basalt_device_nvmf::is_queued(&self.handle, self.spec.borrow().id)
     }
+
+    fn is_slow(&self, replica: ReplicaId) -> bool {
+        let volume = self.spec.borrow();
+        let peers = volume.replication.iter().flat_map(|all| &all.replicas).filter(|peer| peer.id == replica);
+        let mut addresses = peers.flat_map(|peer| peer.addresses.iter().chain(&peer.rdma_addresses));
+        addresses.any(|address| basalt_device_nvmf::is_slow(&self.handle, *address))
+    }
 }
 
 fn local_link(

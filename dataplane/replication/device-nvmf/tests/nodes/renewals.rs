@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
-use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial, replica_nqn};
+use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial, is_slow, replica_nqn};
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
 use basalt_nvmf_target::{Answer, Answered, CallHandler};
 use basalt_replica_wire::{Call, CallError, Link, Renewal, Reply, Session, decode_call, encode_answer};
@@ -122,6 +122,9 @@ fn a_slow_node_gets_no_call_for_each_volume() {
             state.held.remove(0)(Answer { bytes: encode_answer(&Ok(Reply::Done)), device: None });
         };
         assert_eq!(join(rig.round(), answer_first_call).await.0, (vec![], vec![8, 9, 10]));
+        assert_eq!([0, 1].map(|node| is_slow(&rig.scene.handle, address(node))), [true, false]);
+        rig.scene.handle.sleep(3 * SECOND).await;
         assert_eq!(rig.round().await, (vec![], vec![10]));
+        assert!(!is_slow(&rig.scene.handle, address(0)));
     });
 }

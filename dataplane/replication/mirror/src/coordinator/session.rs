@@ -14,6 +14,7 @@ use tracing::{debug, info, warn};
 
 use super::{Coordinator, STOP_STEP, unless};
 use crate::doubts::Doubts;
+use crate::settings::DEADLINE_TICKS;
 use crate::shared::{EndReason, Peer};
 
 /// Interval between requests for a lease.
@@ -23,6 +24,8 @@ const DRIFT_MARGIN: Duration = Duration::from_millis(150);
 /// Time after which a failed session is worth a warning. Nodes get their desired states independently, so a
 /// replica that is deleted may close its link before the mirror learns of that.
 const QUIET_FOR: Duration = Duration::from_secs(5);
+/// Most deadlines by which a replica on a slow node may be late.
+const SLOW_DEADLINES_MAX: u8 = 10;
 
 /// Session whose fence has succeeded.
 pub(super) struct OpenSession {
@@ -67,7 +70,7 @@ impl Coordinator {
         // A fence waits for the replica to drain, which may be slow on a healthy replica too. The takeover
         // applies its own deadline.
         let limit = self.shared.settings.deadline * 2 + Call::LEASE;
-        match self.within(limit, || !self.is_queued(), self.raise_epoch(replica)).await {
+        match self.within(replica, limit, || !self.is_queued(), self.raise_epoch(replica)).await {
             Ok(session) => {
                 debug!(volume = self.name(), %replica, raised = ?session.raised, "session opened");
                 let session = Rc::new(session);
@@ -146,7 +149,15 @@ impl Coordinator {
 
     /// Sleeps for `limit`, counting only the ticks at whose start `is_due` holds. A pause of this process
     /// counts as one tick.
-    pub(super) async fn deadline(&self, limit: Duration, is_due: impl Fn() -> bool) {
+    ///
+    /// The sleep then goes on while the awaited node `is_slow`. Giving the replica up would help nobody, and
+    /// its return would be more work for that node.
+    pub(super) async fn deadline(
+        &self,
+        limit: Duration,
+        is_due: impl Fn() -> bool,
+        is_slow: impl Fn() -> bool,
+    ) {
         let mut left = limit;
         while !left.is_zero() {
             let (tick, counts) = (self.shared.settings.tick().min(left), is_due());
@@ -155,6 +166,22 @@ impl Coordinator {
                 left -= tick;
             }
         }
+        for _ in 0..SLOW_DEADLINES_MAX * DEADLINE_TICKS {
+            if !is_slow() {
+                return;
+            }
+            self.handle.sleep(self.shared.settings.tick()).await;
+        }
+    }
+
+    /// True while the node of a replica still grants leases, but late, and no request of this volume is
+    /// overdue. A node that returns has no lease yet, and no request waits for it. So it counts as slow until
+    /// its rebuild has a session.
+    pub(super) fn is_slow(&self, replica: ReplicaId) -> bool {
+        let state = self.state.borrow();
+        let is_returning = !state.in_sync_set().contains(&replica) && !state.sessions.contains_key(&replica);
+        let is_urgent = self.handle.now().as_nanos() < self.shared.urgent_until.load(SeqCst);
+        is_returning || (!is_urgent && self.setup.dialer.is_slow(replica))
     }
 
     /// True while a dial waits for its turn on this node. The deadlines of new sessions stand still then.
@@ -167,12 +194,13 @@ impl Coordinator {
     async fn dial(&self, replica: ReplicaId, session: Session) -> Result<Rc<dyn Link>, CallError> {
         let limit = self.shared.settings.deadline;
         let mut first = self.setup.dialer.dial(replica, session);
-        if let Some(outcome) = unless(self.deadline(limit, || !self.is_queued()), &mut first).await {
+        let deadline = self.deadline(limit, || !self.is_queued(), || self.is_slow(replica));
+        if let Some(outcome) = unless(deadline, &mut first).await {
             return outcome;
         }
         self.note_failure(replica, no_answer(limit).to_string());
         let either = select(first, self.setup.dialer.dial(replica, session));
-        self.within(limit, || !self.is_queued(), async { either.await.factor_first().0 }).await
+        self.within(replica, limit, || !self.is_queued(), async { either.await.factor_first().0 }).await
     }
 
     async fn raise_epoch(&self, replica: ReplicaId) -> Result<OpenSession, CallError> {
@@ -227,8 +255,8 @@ impl Coordinator {
         call: Call,
         is_due: impl Fn() -> bool,
     ) -> Result<Reply, CallError> {
-        let answer =
-            async { self.within(self.shared.settings.deadline, is_due, session.link.0.call(call)).await };
+        let limit = self.shared.settings.deadline;
+        let answer = async { self.within(session.replica, limit, is_due, session.link.0.call(call)).await };
         let answer = unless(self.until(|_| !session.is_live()), answer).await.ok_or(CallError::NoSession)?;
         if let Err(error @ (CallError::Superseded(_) | CallError::NoSession | CallError::Unreachable(_))) =
             &answer
@@ -243,11 +271,12 @@ impl Coordinator {
 
     async fn within<T>(
         &self,
+        replica: ReplicaId,
         limit: Duration,
         is_due: impl Fn() -> bool,
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, CallError> {
-        let answer = unless(self.deadline(limit, is_due), call).await;
+        let answer = unless(self.deadline(limit, is_due, || self.is_slow(replica)), call).await;
         answer.unwrap_or_else(|| Err(no_answer(limit)))
     }
 

@@ -154,12 +154,14 @@ impl Coordinator {
             let silent = fences.iter().filter(|(_, fence)| !matches!(fence, Fence::Raised(_)));
             silent.map(|(id, _)| *id).filter(|_| !has_all_writes() && !is_blank()).collect()
         };
+        let is_slow =
+            || fences.borrow().iter().any(|(id, fence)| matches!(fence, Fence::Pending) && self.is_slow(*id));
         let settings = &self.shared.settings;
         loop {
             self.until(|_| !sessions().is_empty()).await;
             let timeout = unless(
-                self.deadline(settings.deadline, || has_all_writes() && !self.is_queued()),
-                self.deadline(settings.blank_wait, || is_blank() && !self.is_queued()),
+                self.deadline(settings.deadline, || has_all_writes() && !self.is_queued(), is_slow),
+                self.deadline(settings.blank_wait, || is_blank() && !self.is_queued(), is_slow),
             );
             let timeout = unless(self.report_awaited(awaited), timeout);
             unless(self.until(|_| is_decided() || sessions().is_empty()), timeout).await;
@@ -173,7 +175,9 @@ impl Coordinator {
 
     /// Reports the silent replicas that block the takeover, once the deadline has passed. Never returns.
     async fn report_awaited(&self, awaited: impl Fn() -> BTreeSet<ReplicaId>) {
-        self.deadline(self.shared.settings.deadline, || !awaited().is_empty() && !self.is_queued()).await;
+        let is_due = || !awaited().is_empty() && !self.is_queued();
+        let is_slow = || awaited().into_iter().any(|id| self.is_slow(id));
+        self.deadline(self.shared.settings.deadline, is_due, is_slow).await;
         mark!("mirror-intact-member-awaited");
         loop {
             let named = awaited();

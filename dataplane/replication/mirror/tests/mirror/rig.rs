@@ -35,6 +35,8 @@ pub(crate) struct Rig {
     pub(crate) devices: RefCell<Vec<Arc<dyn BlockDevice>>>,
     /// Time for which a dial of another replica than the first waits, and true if it counts as queued then.
     pub(crate) dial_wait: Cell<(Duration, bool)>,
+    /// Replica whose node grants leases late.
+    pub(crate) slow: Cell<Option<ReplicaId>>,
     /// Number of the dials that wait.
     waiting_dials: Rc<Cell<usize>>,
     replicas: [Replica; 3],
@@ -113,6 +115,7 @@ impl Rig {
             limiter: Rc::new(RebuildLimiter::new(None)),
             devices: RefCell::default(),
             dial_wait: Cell::default(),
+            slow: Cell::default(),
             waiting_dials: Rc::default(),
             replicas: Default::default(),
             order: RefCell::new(order),
@@ -297,5 +300,9 @@ impl Dialer for Rig {
 
     fn is_queued(&self) -> bool {
         self.dial_wait.get().1 && self.waiting_dials.get() > 0
+    }
+
+    fn is_slow(&self, replica: ReplicaId) -> bool {
+        self.slow.get() == Some(replica)
     }
 }

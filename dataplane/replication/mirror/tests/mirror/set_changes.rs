@@ -56,6 +56,19 @@ fn no_member_is_blamed_if_all_are_slow_or_the_target_was_paused() {
 }
 
 #[test]
+fn a_late_replica_on_a_slow_node_is_dropped_only_for_a_request_or_at_the_limit() {
+    for (has_request, seconds) in [(true, 3..5), (false, 33..38)] {
+        serving(async move |rig| {
+            rig.slow.set(Some(ReplicaId(3)));
+            rig.replica(3).fault = Some(Fault::HungCalls);
+            let _write = has_request.then(|| rig.begin_write(1, 0..1, 1));
+            let waited = rig.time(rig.until(|| rig.members() == [1, 2])).await;
+            assert!(seconds.contains(&waited.as_secs()), "{waited:?}");
+        });
+    }
+}
+
+#[test]
 fn reads_that_are_slow_on_all_members_drop_none() {
     serving(async |rig| {
         (1..=3).for_each(|id| rig.replica(id).fault = Some(Fault::HungDisk));

@@ -37,6 +37,17 @@ fn a_replica_is_not_dropped_for_the_time_that_its_dial_is_queued_on_this_node() 
 }
 
 #[test]
+fn a_takeover_waits_for_a_slow_node_and_for_no_other() {
+    serving(async |rig| {
+        rig.slow.set(Some(ReplicaId(2)));
+        rig.replica(3).fault = Some(Fault::Silent);
+        rig.dial_wait.set((12 * SECOND, false));
+        assert!(rig.time(rig.take_over()).await < 14 * SECOND);
+        assert_eq!(rig.members(), [1, 2]);
+    });
+}
+
+#[test]
 fn a_new_volume_keeps_replicas_whose_dials_take_longer_than_the_deadline() {
     run(async |rig| {
         rig.dial_wait.set((4 * SECOND, false));
