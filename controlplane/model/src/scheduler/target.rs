@@ -16,7 +16,7 @@
 use super::timers::{Condition, back_off};
 use super::{Review, Step};
 use crate::data::{Replica, Stage, Volume};
-use crate::ids::Epoch;
+use crate::ids::{Epoch, NodeName};
 use crate::nodes::{Drain, Problem, ProblemReason};
 use basalt_clock::mark;
 use basalt_desired::{MirrorPhase, ReplicaRole};
@@ -40,8 +40,10 @@ const NODE_LOST_TIMEOUT: Duration = Duration::from_secs(10);
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a takeover may wait for a silent replica before another target tries to reach that replica.
 const SILENT_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
-/// Limit of the back-off of the timeouts for hung and stuck targets.
+/// Limit of the back-off of the timeouts for hung and stuck targets. A slow node gets it at once.
 const TIMEOUT_MAX: Duration = Duration::from_secs(40);
+/// Interval of the checks whether a slow node still renews leases.
+const SLOW_RECHECK: Duration = Duration::from_millis(500);
 /// Initial and longest delay of a new epoch after one that ended early.
 const EPOCH_BACK_OFF: (Duration, Duration) = (Duration::from_millis(125), Duration::from_secs(8));
 /// Time of service after which an epoch counts as steady, and the back-off is reset.
@@ -179,6 +181,14 @@ impl<'a> Review<'a> {
         let hung = silent && lasted(Condition::Silent(epoch), HUNG_TIMEOUT);
         let stuck =
             phase != Some(MirrorPhase::Serving) && lasted(Condition::Fencing(epoch), TAKEOVER_TIMEOUT);
+        // A new epoch would be more work for a node that is only slow, and for its peers.
+        if (hung || stuck) && self.renews_leases(node) {
+            let condition = if hung { Condition::Silent(epoch) } else { Condition::Fencing(epoch) };
+            if !self.notes.timers.lasted(condition, TIMEOUT_MAX) {
+                self.notes.timers.wake_in(SLOW_RECHECK);
+                return None;
+            }
+        }
         match () {
             () if hung => Some((
                 next?,
@@ -193,6 +203,23 @@ impl<'a> Review<'a> {
             )),
             () => None,
         }
+    }
+
+    /// Returns true if a node serves any volume of which a responsive standby is still asked for leases.
+    fn renews_leases(&mut self, node: &NodeName) -> bool {
+        let (state, responsive) = (self.state, self.responsive);
+        let renews = |volume: &Volume| {
+            let Some(set) = volume.replication.as_ref().filter(|set| set.serves(volume.epoch)) else {
+                return false;
+            };
+            let hears = |member: &Replica| {
+                member.node() != node
+                    && responsive.contains(member.node())
+                    && !member.misses_target(volume.epoch)
+            };
+            set.target_replica().map(Replica::node) == Some(node) && set.online_members().any(hears)
+        };
+        *self.batch.renewing.entry(node.clone()).or_insert_with(|| state.volumes_on(node).any(renews))
     }
 
     /// Returns the next target for a takeover that waits for a silent replica: that replica itself, if it is

@@ -101,6 +101,29 @@ fn a_target_that_is_heard_is_hung_only_if_all_standbys_miss_it() {
 }
 
 #[test]
+fn a_node_that_renews_other_leases_keeps_a_silent_target_for_longer() {
+    for (are_all_silent, seconds) in [(false, 40), (true, 4)] {
+        let mut played = Played::serving(3, 3);
+        played.create(1, replicated(3)).unwrap();
+        let other = played.state.volume_named(&name(1)).unwrap();
+        assert_eq!(other.placement.node, node(0));
+        let (epoch, other) = (played.volume().epoch, other.epoch);
+        // The report of a replica does not name its volume, but only the second one has this size.
+        let change = VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() };
+        played.ask(Mutation::UpdateVolume { name: name(1), uid: None, change }).unwrap();
+        played.deviate(move |_, seen| {
+            let is_other = seen.size == Bytes(16 << 20);
+            let missed = if is_other { are_all_silent.then_some(other) } else { Some(epoch) };
+            seen.replica.as_mut().unwrap().silent_target = missed;
+        });
+        played.pass(seconds - 1);
+        assert_eq!(played.volume().epoch, epoch);
+        played.pass(1);
+        assert_eq!(played.cause(), "TargetHung");
+    }
+}
+
+#[test]
 fn a_successor_that_stays_in_its_takeover_is_replaced() {
     let mut played = Played::serving(3, 3);
     played.deviate(|n, seen| {
