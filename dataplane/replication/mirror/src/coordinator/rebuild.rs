@@ -61,12 +61,17 @@ impl Coordinator {
     async fn run_rebuilds(self: Rc<Self>, replica: ReplicaId) {
         let settings = &self.shared.settings;
         let flap_max = settings.deadline * FLAP_DEADLINES_MAX;
-        let (mut refusals, mut flaps) = (0_u32, 0_u32);
+        let (mut refusals, mut flaps, mut is_first_attempt) = (0_u32, 0_u32, true);
         loop {
             self.until(|state| state.is_to_be_rebuilt(replica) || state.role(replica).is_none()).await;
             if self.state.borrow().role(replica).is_none() {
                 self.change(|state| state.rebuild_tasks.remove(&replica));
                 return;
+            }
+            // The control plane takes a rebuild with a failure for one that is stuck, and sends it to the end
+            // of its queue. The cause of the drop says nothing about this rebuild.
+            if std::mem::take(&mut is_first_attempt) {
+                self.change(|state| state.report.failures.remove(&replica));
             }
             let Ok(session) = self.open(replica).await else {
                 self.back_off(refusals, RETRY_FIRST, RETRY_MAX).await;
@@ -79,6 +84,7 @@ impl Coordinator {
                 self.shared.change(|_| session.peer.end_reason.get_or_init(|| EndReason::Closed));
             }
             self.until(|state| !session.is_live() || state.in_sync_set().contains(&replica)).await;
+            is_first_attempt = self.state.borrow().in_sync_set().contains(&replica);
             self.change(|state| state.report.rebuilds.remove(&replica));
             self.until(|_| !session.is_live()).await;
             let has_failed = matches!(session.peer.end_reason.get(), Some(EndReason::Failed(_)));

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 
 use crate::replica::Fault;
@@ -101,6 +102,22 @@ fn a_replica_that_cannot_read_a_missed_chunk_gets_all_of_it() {
         rig.write(0..1, 1).await;
         rig.replica(3).unreadable.insert(5);
         assert_eq!(repair(&rig).await, (CHUNK, 0));
+    });
+}
+
+#[test]
+fn neither_the_cause_of_a_drop_nor_a_slow_dial_is_a_failure_of_the_rebuild() {
+    serving(async |rig| {
+        for _ in 0..2 {
+            rig.drop_member(3).await;
+            rig.sleep(2 * SECOND).await;
+            assert_eq!(rig.report().failures.len(), 1);
+            rig.dial_wait.set((8 * SECOND, false));
+            rig.set_role(3, ReplicaRole::Rebuilding);
+            rig.sleep(7 * SECOND).await;
+            assert!(rig.report().failures.is_empty());
+            rig.until(|| rig.members() == [1, 2, 3]).await;
+        }
     });
 }
 
