@@ -25,6 +25,7 @@ pub struct TlsWire<W> {
 
 struct Tls {
     handle: Handle,
+    is_server: bool,
     lane: Lane,
     /// Waker for the end of a step.
     waker: Waker,
@@ -63,7 +64,8 @@ impl<W: Wire> TlsWire<W> {
     }
 
     fn new(inner: W, handle: &Handle, lane: Lane, state: State) -> Self {
-        let tls = Tls { handle: handle.clone(), lane, waker: Waker::noop().clone(), state, outcome: None };
+        let (is_server, waker) = (matches!(state, State::Undecided(_)), Waker::noop().clone());
+        let tls = Tls { handle: handle.clone(), is_server, lane, waker, state, outcome: None };
         Self { inner, is_plain: Cell::new(false), tls: Some(Box::new(RefCell::new(tls))) }
     }
 
@@ -75,6 +77,13 @@ impl<W: Wire> TlsWire<W> {
     /// Unwraps a wire that carries clear text.
     pub fn into_plain(self) -> Option<W> {
         self.is_plain.get().then_some(self.inner)
+    }
+
+    /// Takes a server's handshake out of the lane of strangers: its client has authenticated before.
+    pub fn note_known_peer(&self) {
+        if let Some(tls) = self.tls() {
+            tls.borrow_mut().lane = Lane::Known;
+        }
     }
 
     /// Sets the waker for the end of a step on the helper thread. The owner then receives.
@@ -137,7 +146,7 @@ impl<W: Wire> TlsWire<W> {
             State::Waiting(_) | State::Computing(_) => {
                 let result = tls.shake(&self.inner);
                 // A client that has not reached its server reports the socket's error.
-                if result == Ok(Received::End) || (result.is_err() && tls.lane == Lane::Strangers) {
+                if result == Ok(Received::End) || (result.is_err() && tls.is_server) {
                     tls.give_up(TlsError::Ended);
                 }
                 result
@@ -158,7 +167,7 @@ impl Tls {
                 Some(Step::Done(psk, channel)) => {
                     (self.state, self.outcome) = (State::Open(channel), Some(Ok(psk)));
                 }
-                Some(Step::Failed(failure, alert)) if self.lane == Lane::Strangers => {
+                Some(Step::Failed(failure, alert)) if self.is_server => {
                     (self.state, self.outcome) = (State::Refusing(failure.error, alert), Some(Err(failure)));
                 }
                 Some(Step::Failed(failure, mut alert)) => {

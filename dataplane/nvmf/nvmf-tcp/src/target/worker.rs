@@ -208,8 +208,11 @@ impl Worker {
         // Before the response leaves: the host may follow it with any amount of data.
         if session.awaits_login && session.connection.pair.queue().is_connected() {
             session.awaits_login = false;
-            if let TargetSocket::User(socket) = session.connection.sender.wire.inner() {
-                (socket.on_login)();
+            let is_link = session.connection.pair.queue().serves_member();
+            match session.connection.sender.wire.inner() {
+                TargetSocket::User(socket) => (socket.on_login)(),
+                TargetSocket::Kernel(socket) if is_link => socket.note_known_peer(),
+                TargetSocket::Kernel(_) => {}
             }
         }
         if session.connection.flush() == Progress::Busy {
@@ -451,6 +454,9 @@ impl Worker {
         };
         let waker = Waker::from(Arc::new(waker));
         let wire = tls::accept(socket, &self.handle, &self.target, &waker);
+        if matches!(wire.inner(), TargetSocket::Kernel(socket) if socket.is_peer_known()) {
+            wire.note_known_peer();
+        }
         let queue = queue.woken_by(waker).only_for_links(permit.is_candidate());
         let connection = Connection::new(wire, index.key(), queue, quota, self.handle.now(), &self.options);
         index.insert(Session {

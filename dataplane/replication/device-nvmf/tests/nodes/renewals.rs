@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use basalt_device_nvmf::{LinkSecret, RemoteReplica, dial, is_slow, replica_nqn};
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
 use basalt_nvmf_target::{Answer, Answered, CallHandler};
+use basalt_reactor::Lane;
 use basalt_replica_wire::{Call, CallError, Link, Renewal, Reply, Session, decode_call, encode_answer};
 use futures::future::{join, join_all};
 
@@ -126,5 +127,15 @@ fn a_slow_node_gets_no_call_for_each_volume() {
         rig.scene.handle.sleep(3 * SECOND).await;
         assert_eq!(rig.round().await, (vec![], vec![10]));
         assert!(!is_slow(&rig.scene.handle, address(0)));
+    });
+}
+
+#[test]
+fn a_peer_with_a_link_is_no_stranger_in_further_handshakes() {
+    play(async |scene| {
+        let Rig { scene, .. } = Rig::new(scene, 10, State::default()).await;
+        let [known, strangers] =
+            [Lane::Known, Lane::Strangers].map(|lane| scene.world.offloaded(scene.nodes[0], lane));
+        assert!(strangers > 0 && known > 4 * strangers, "{known} and {strangers} steps");
     });
 }

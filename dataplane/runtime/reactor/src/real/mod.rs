@@ -106,7 +106,7 @@ impl RealDriver {
         epoll.add_reader(&*wake, epoll::WAKE)?;
         let disks = Disks::new(engine(&epoll, &wake), &wake);
         let random = SeededRandom::new(entropy()?);
-        let helpers = [Helper::default(), Helper::default()];
+        let helpers = [Lane::Known, Lane::Strangers].map(Helper::new);
         Ok(Self {
             epoll,
             wake,

@@ -56,6 +56,8 @@ pub(super) struct Connection {
     streak: (usize, u32),
     /// Number of receives that brought something.
     pub(super) receives: u64,
+    /// True once the client has authenticated on one of the streams.
+    pub(super) is_peer_known: bool,
 }
 
 #[derive(Default)]
@@ -100,6 +102,7 @@ impl Connection {
             blocked: Vec::new(),
             streak: (0, 0),
             receives: 0,
+            is_peer_known: false,
         }
     }
 

@@ -163,6 +163,19 @@ impl AnySocket {
         }
     }
 
+    /// Notes that the client of an accepted stream has authenticated.
+    pub fn note_known_peer(&self) {
+        if let Self::Shared(stream) = self {
+            stream.connection.borrow_mut().is_peer_known = true;
+        }
+    }
+
+    /// True if the client has authenticated on any stream of the same connection. That grants no access.
+    #[must_use]
+    pub fn is_peer_known(&self) -> bool {
+        matches!(self, Self::Shared(stream) if stream.connection.borrow().is_peer_known)
+    }
+
     /// Address of this side, if the connection still has one.
     #[must_use]
     pub fn local_address(&self) -> Option<SocketAddr> {
