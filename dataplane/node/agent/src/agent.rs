@@ -105,10 +105,12 @@ impl Agent {
         }
         self.check_revision(desired.revision)?;
         node.replication.forward_set_changes(&desired);
+        // A newer checkpoint is no change of a pool, so the settings are compared first.
+        let before = node.desired.current().filter(|before| work::has_same_settings(before, &desired));
         node.pools.note_checkpoints(&mut desired);
         node.desired.save(&desired).await?;
         reservations.commit(committed, &desired);
-        work::retry_all(node);
+        work::retry_changed(node, before.as_deref(), &desired);
         node.pools.store_incarnation(desired.revision);
         node.keyring.forget_unused(&desired);
         node.desired.set(desired);

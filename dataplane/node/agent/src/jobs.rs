@@ -147,9 +147,9 @@ impl Jobs {
         }
     }
 
-    /// Makes all failed jobs due at once, and resets their back-off.
-    pub(crate) fn retry_all_now(&self) {
-        for failure in self.failures.borrow_mut().values_mut() {
+    /// Makes the failed jobs that `among` selects due at once, and resets their back-off.
+    pub(crate) fn reset(&self, among: impl Fn(&Job) -> bool) {
+        for (_, failure) in self.failures.borrow_mut().iter_mut().filter(|(job, _)| among(job)) {
             (failure.retry_at, failure.count) = (Instant::ORIGIN, 0);
         }
     }

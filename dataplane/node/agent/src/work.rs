@@ -36,8 +36,31 @@ pub(crate) async fn run(node: &Node, job: &Job, desired: &DesiredNode) {
 }
 
 /// Makes all failed jobs due, and those that wait for a snapshot pending, after a change that may help them.
-pub(crate) fn retry_all(node: &Node) {
-    node.jobs.retry_all_now();
+fn retry_all(node: &Node) {
+    node.jobs.reset(|_| true);
+    node.volumes.invalidate_waiting();
+}
+
+/// True if two desired states agree on the settings of the node and its pools, on which any job may depend.
+pub(crate) fn has_same_settings(one: &DesiredNode, other: &DesiredNode) -> bool {
+    (&one.pools, &one.listeners, &one.foreign_pools) == (&other.pools, &other.listeners, &other.foreign_pools)
+        && (one.unsafe_no_iommu, one.log_checksums) == (other.unsafe_no_iommu, other.log_checksums)
+        && one.revision.incarnation == other.revision.incarnation
+}
+
+/// Makes the failed jobs due whose entries a new desired state has changed. All others keep their back-off,
+/// so that a stream of changes does not repeat them each time. `before` is `None` if the settings differ.
+pub(crate) fn retry_changed(node: &Node, before: Option<&DesiredNode>, after: &DesiredNode) {
+    fn differs<T: PartialEq>(before: &[T], after: &[T], is_own: impl Fn(&&T) -> bool) -> bool {
+        before.iter().find(&is_own) != after.iter().find(&is_own)
+    }
+    let Some(before) = before else { return retry_all(node) };
+    node.jobs.reset(|job| match job {
+        Job::Listener(_) | Job::Pool(_) => false,
+        Job::Deletion(id) => differs(&before.tombstones, &after.tombstones, |it| it.volume == *id),
+        Job::Trash(id) => differs(&before.trash, &after.trash, |it| it.volume == *id),
+        Job::Volume(id) => differs(&before.volumes, &after.volumes, |it| it.id == *id),
+    });
     node.volumes.invalidate_waiting();
 }
 

@@ -95,6 +95,28 @@ fn retries_back_off() {
 }
 
 #[test]
+fn a_new_state_resets_the_back_off_only_of_entries_that_it_changes() {
+    run(6, |handle| async move {
+        let (node, minute) = (Node::with_disk("/disk", 64 * MIB), Duration::from_secs(60));
+        let config = AgentConfig { retry_min: minute, retry_max: minute, ..AgentConfig::default() };
+        let agent = node.start_with(&handle, config).await;
+        let apply = async |index, volumes, tombstones| {
+            agent.apply(DesiredNode { volumes, tombstones, ..desired(index) }).await.unwrap();
+            handle.sleep(Duration::from_secs(1)).await;
+            agent.report()
+        };
+        let (first, second) = (wanted(1, 40 * MIB), wanted(2, 40 * MIB));
+        apply(1, vec![first.clone()], vec![]).await;
+        apply(2, vec![first, second.clone()], vec![]).await;
+        apply(3, vec![second.clone()], vec![tombstone(1, 1)]).await;
+        let report = apply(4, vec![second], vec![]).await;
+        assert_eq!(problem_of(&report.volumes[0].health).reason, Reason::PoolFull);
+        let report = apply(5, vec![wanted(2, 41 * MIB)], vec![]).await;
+        assert_eq!(report.volumes[0].health, VolumeHealth::Online);
+    });
+}
+
+#[test]
 fn a_state_that_cannot_be_kept_is_told_and_not_acted_upon() {
     run(13, |handle| async move {
         let node = Node::with_disk("/disk", 64 * MIB);
