@@ -22,7 +22,7 @@ const TCP_TESTS: &str = "kind(test) & (package(basalt-reactor) | package(basalt-
 
 /// Seeds of each scenario in a quick and in a long run. The scenario without a name is all those that take
 /// turns.
-const SEEDS: [(&str, u32, u32); 20] = [
+const SEEDS: [(&str, u32, u32); 21] = [
     ("", 30, 300),
     ("attach", 4, 20),
     ("backup", 6, 200),
@@ -32,6 +32,7 @@ const SEEDS: [(&str, u32, u32); 20] = [
     ("replication", 62, 200),
     ("rot", 6, 200),
     ("everything", 12, 400),
+    ("overload", 1, 8),
     ("nvme", 10, 100),
     ("vhost", 4, 20),
     ("vhost-scsi", 2, 10),
