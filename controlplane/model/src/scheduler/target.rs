@@ -181,8 +181,10 @@ impl<'a> Review<'a> {
         let hung = silent && lasted(Condition::Silent(epoch), HUNG_TIMEOUT);
         let stuck =
             phase != Some(MirrorPhase::Serving) && lasted(Condition::Fencing(epoch), TAKEOVER_TIMEOUT);
-        // A new epoch would be more work for a node that is only slow, and for its peers.
-        if (hung || stuck) && self.renews_leases(node) {
+        // A new epoch would be more work for a node that is only slow, and for its peers. But hosts that a
+        // mirror has stopped serving must not wait for it.
+        let stalls_hosts = phase == Some(MirrorPhase::Serving) && target.hosts().next().is_some();
+        if (hung || stuck) && !stalls_hosts && self.renews_leases(node) {
             let condition = if hung { Condition::Silent(epoch) } else { Condition::Fencing(epoch) };
             if !self.notes.timers.lasted(condition, TIMEOUT_MAX) {
                 self.notes.timers.wake_in(SLOW_RECHECK);

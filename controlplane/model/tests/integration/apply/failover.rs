@@ -101,8 +101,8 @@ fn a_target_that_is_heard_is_hung_only_if_all_standbys_miss_it() {
 }
 
 #[test]
-fn a_node_that_renews_other_leases_keeps_a_silent_target_for_longer() {
-    for (are_all_silent, seconds) in [(false, 40), (true, 4)] {
+fn a_node_that_renews_other_leases_keeps_a_silent_target_without_hosts_for_longer() {
+    for (are_all_silent, has_host, seconds) in [(false, false, 40), (true, false, 4), (false, true, 4)] {
         let mut played = Played::serving(3, 3);
         played.create(1, replicated(3)).unwrap();
         let other = played.state.volume_named(&name(1)).unwrap();
@@ -114,7 +114,9 @@ fn a_node_that_renews_other_leases_keeps_a_silent_target_for_longer() {
         played.deviate(move |_, seen| {
             let is_other = seen.size == Bytes(16 << 20);
             let missed = if is_other { are_all_silent.then_some(other) } else { Some(epoch) };
-            seen.replica.as_mut().unwrap().silent_target = missed;
+            let replica = seen.replica.as_mut().unwrap();
+            replica.silent_target = missed;
+            replica.hosts.extend(has_host.then(|| "nqn.host".to_owned()));
         });
         played.pass(seconds - 1);
         assert_eq!(played.volume().epoch, epoch);
