@@ -29,7 +29,8 @@ const PACKAGES: &[Requirement] = &[
 pub(crate) fn install() -> Result<()> {
     let progress = Progress::start();
     let say = &mut |text: &str| progress.say(text);
-    packages::ensure(PACKAGES, say)?;
+    // The unit tests of `import` and `export` run the programs of their image.
+    packages::ensure(&[PACKAGES, images::transfer::TOOLS].concat(), say)?;
     folder(say)?;
     python::ensure(say)?;
     if basalt_kube::s3::SEAWEEDFS.is_available() {

@@ -2,7 +2,7 @@
 
 mod archive;
 mod system;
-mod transfer;
+pub(crate) mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -4,7 +4,7 @@
 use basalt_kube::packages::Requirement;
 
 pub(super) const NAME: &str = "basalt-transfer";
-pub(super) const TOOLS: &[Requirement] = &[
+pub(crate) const TOOLS: &[Requirement] = &[
     Requirement { program: "sh", package: "dash" },
     Requirement { program: "du", package: "coreutils" },
     Requirement { program: "head", package: "coreutils" },
