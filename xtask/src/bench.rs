@@ -91,13 +91,20 @@ enum Subject {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Rigs for large clusters, with optimised programs or those of $BASALT_PROGRAMS
+    #[command(disable_help_flag = true)]
+    Scale {
+        /// The rig and its options, as `basalt-bench scale --help` says
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
 }
 
 impl Subject {
     /// Returns the subcommand of `basalt-bench`, if the user asks for its help.
     fn asks_for_help(&self) -> Option<&'static [&'static str]> {
         let (subcommand, arguments): (&[&str], _) = match self {
-            Self::Cluster | Self::Pods | Self::Upgrade => return None,
+            Self::Cluster | Self::Pods | Self::Upgrade | Self::Scale { .. } => return None,
             Self::Dataplane { arguments } => (&[], arguments),
             Self::Pool { arguments } => (&["pool"], arguments),
             Self::Cache { arguments } => (&["cache"], arguments),
@@ -144,6 +151,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
             cluster(&["volumes", &count.to_string()], Some(&product))
         }
         Subject::Volume { arguments, .. } => volume(arguments),
+        Subject::Scale { arguments } => scale(arguments),
         Subject::Cache { arguments } => {
             ensure_packages(&[FIO])?;
             measure(&[&["cache".to_owned()][..], arguments].concat())
@@ -163,11 +171,24 @@ fn volume(arguments: &[String]) -> Result<()> {
     }
     let progress = Progress::start();
     packages::ensure(&[FIO, IP], &mut |text| progress.say(text))?;
+    finish(Command::new(beside_product(progress)?.path("basalt-bench")).arg("volume").args(arguments))
+}
+
+fn scale(arguments: &[String]) -> Result<()> {
+    let is_help = arguments.last().is_none_or(|word| word == "--help" || word == "-h");
+    let programs = match Programs::given() {
+        Some(given) => given,
+        None if is_help => Programs::for_tests(&["basalt-bench"])?,
+        None => beside_product(Progress::start())?,
+    };
+    finish(Command::new(programs.path("basalt-bench")).arg("scale").args(arguments))
+}
+
+/// Builds an optimised `basalt-bench` beside the shipped programs that it runs.
+fn beside_product(progress: Progress) -> Result<Programs> {
     // Two builds into one folder, so that the benchmark's features stay out of the measured programs.
     Programs::shipped(Architecture::NATIVE, &["basalt-control", "basaltd", "basalt-initiator"], progress)?;
-    let programs =
-        Programs::optimised(Architecture::NATIVE, &["--package=basalt-bench"], &["basalt-bench"], progress)?;
-    finish(Command::new(programs.path("basalt-bench")).arg("volume").args(arguments))
+    Programs::optimised(Architecture::NATIVE, &["--package=basalt-bench"], &["basalt-bench"], progress)
 }
 
 fn ensure_packages(requirements: &[Requirement]) -> Result<()> {

@@ -89,7 +89,7 @@ pub(crate) fn measure<Effort>(parts: &[Part<Effort>], effort: &Effort, only: &st
     Ok(())
 }
 
-fn print(line: &Line) {
+pub(crate) fn print(line: &Line) {
     let verdict = if line.pass { "reached" } else { "not reached" };
     println!(
         "{:66} {:8.3} {:6} bar {:<6} {verdict:12} {}",

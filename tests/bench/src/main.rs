@@ -29,6 +29,7 @@ mod rdma;
 mod rehome;
 mod replication;
 mod rows;
+mod scale;
 mod settings;
 mod spdk;
 mod subject;
@@ -170,6 +171,11 @@ enum Other {
     /// Volumes of a real cluster, beside the bare disk, SPDK and Ceph; runs Basalt's programs that lie
     /// beside this program
     Volume(volume::Options),
+    /// Rigs for large clusters; runs Basalt's programs that lie beside this program
+    Scale {
+        #[command(subcommand)]
+        rig: scale::Rig,
+    },
     /// A target for `memory`, in a process of its own
     #[command(hide = true)]
     Serve,
@@ -226,6 +232,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         Some(Other::Tls(programs)) => return tls::run(programs, pairs, duration, only, json),
         Some(Other::Cache(options)) => return cache::run(options, arguments, duration),
         Some(Other::Volume(options)) => return volume::run(options, arguments, duration),
+        Some(Other::Scale { rig }) => return scale::run(rig, json),
         Some(Other::Serve) => return peers::serve(),
         None => {}
     }

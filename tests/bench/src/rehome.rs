@@ -32,7 +32,7 @@ const RACK: u32 = 50;
 /// Volumes that are asked for in one tick.
 const BURST: u32 = 500;
 /// NQN of the host of every volume.
-const HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:5f0c1a52-7a41-4c0e-9d55-0b6f3c2e8a17";
+pub(crate) const HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:5f0c1a52-7a41-4c0e-9d55-0b6f3c2e8a17";
 
 /// Result of the measurement.
 #[derive(Debug)]
@@ -195,7 +195,9 @@ impl Cluster {
             generation: order.generation.0,
             allocated: Some(Bytes(order.size)),
             paths: vec![path.clone()],
-            replica: replica_report(order, self.dead.as_ref().map(NodeName::as_str)),
+            replica: replica_report(order, |node| {
+                self.dead.as_ref().is_some_and(|dead| dead.as_str() == node)
+            }),
             ..VolumeObserved::default()
         };
         let report = Report {
@@ -217,17 +219,18 @@ impl Cluster {
     }
 }
 
-/// Report of a replica. Its mirror drops the dead node, and ends each rebuild at once.
-fn replica_report(order: &DesiredVolume, dead: Option<&str>) -> Option<ReplicaReport> {
+/// Report of a replica. Its mirror drops the dead nodes, and ends each rebuild and snapshot at once.
+pub(crate) fn replica_report(order: &DesiredVolume, is_dead: impl Fn(&str) -> bool) -> Option<ReplicaReport> {
     let all = order.replication.as_ref()?;
-    let dead =
-        all.replicas.iter().find(|replica| Some(replica.node.as_str()) == dead).map(|replica| replica.id);
+    let target = all.replicas.iter().find(|replica| Some(replica.id) == all.target);
     let mirror = || {
         let counts = |role| matches!(role, ReplicaRole::InSync | ReplicaRole::Rebuilding);
-        let wanted = all.replicas.iter().filter(|replica| counts(replica.role) && Some(replica.id) != dead);
+        let wanted = all.replicas.iter().filter(|replica| counts(replica.role) && !is_dead(&replica.node));
         let members: BTreeSet<_> = wanted.map(|replica| replica.id).collect();
         let differs =
             all.replicas.iter().any(|replica| replica.role.is_member() != members.contains(&replica.id));
+        let taken = all.snapshots_to_take.iter().filter(|_| !differs);
+        let snapshots = taken.map(|id| (*id, members.clone())).collect();
         MirrorReport {
             epoch: order.epoch,
             phase: MirrorPhase::Serving,
@@ -235,16 +238,16 @@ fn replica_report(order: &DesiredVolume, dead: Option<&str>) -> Option<ReplicaRe
             request: differs.then_some(SetRequest { from: all.set_version, members }),
             rebuilds: BTreeMap::new(),
             failures: BTreeMap::new(),
-            snapshots: BTreeMap::new(),
+            snapshots,
             awaited: Default::default(),
         }
     };
     Some(ReplicaReport {
         id: all.local,
         block_size: Some(4096),
-        silent_target: (dead.is_some() && all.target == dead).then_some(order.epoch),
+        silent_target: target.filter(|target| is_dead(&target.node)).map(|_| order.epoch),
         stored: None,
-        hosts: [HOST.to_owned()].into(),
+        hosts: if order.content.is_snapshot() { BTreeSet::new() } else { [HOST.to_owned()].into() },
         copied_percent: None,
         mirror: (all.target == Some(all.local)).then(mirror),
         write_through: false,

@@ -257,7 +257,12 @@ pub(super) fn import_child(path: &Path, look: bool) -> Result<()> {
 
 /// Value of a line about this process' memory.
 pub(crate) fn memory_mib(field: &str) -> Result<f64> {
-    let status = std::fs::read_to_string("/proc/self/status")?;
+    memory_mib_of("self", field)
+}
+
+/// Returns a field of the status of a process in MiB. `process` is its folder in `/proc`.
+pub(crate) fn memory_mib_of(process: &str, field: &str) -> Result<f64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
     let line = status.lines().find(|line| line.starts_with(field)).context("no such line of memory")?;
     let kib: u32 = line.split_whitespace().nth(1).context("no amount")?.parse()?;
     Ok(f64::from(kib) / 1024.0)

@@ -1,0 +1,244 @@
+//! Hollow daemon: a task that keeps a session with the leader, on a connection of its own.
+//!
+//! Its timing is that of the real daemon without an urgent report
+//! (dataplane/node/daemon/src/node/session.rs).
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use backon::{BackoffBuilder, ExponentialBuilder};
+use basalt_desired::DesiredNode;
+use basalt_identity::{ASSERTED_IDENTITY_HEADER, Identity, Role};
+use basalt_model::{BootId, InstanceId};
+use basalt_proto::node::control_message::Body as FromControl;
+use basalt_proto::node::node_message::Body as FromNode;
+use basalt_proto::node::node_session_client::NodeSessionClient;
+use basalt_proto::node::{ControlMessage, Heartbeat, NodeHello, NodeMessage, Welcome};
+use basalt_proto::{NODE_PROTOCOL_VERSION_MAX, NODE_PROTOCOL_VERSION_MIN};
+use basalt_wire::session::{delta, encode_report};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{
+    Instant, Interval, MissedTickBehavior, interval, interval_at, sleep, sleep_until, timeout,
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Endpoint;
+
+use super::report::HollowNode;
+use super::{CLUSTER, is_in_killed_zone};
+
+/// Messages that wait for the stream. A full queue delays the next one.
+const OUTGOING_MAX: usize = 16;
+/// Longest desired state; a longer one ends the session.
+const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// Longest wait for a connection, for the welcome, or for room in the stream.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+const DIAL_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(50))
+    .with_max_delay(Duration::from_millis(1500))
+    .with_jitter()
+    .without_max_times();
+/// Length of a session after which the back-off is reset.
+const SESSION_HOLDS: Duration = Duration::from_secs(3);
+/// Interval at which the agent measures the used space.
+const USAGE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Handle of a hollow daemon. Dropping it kills the daemon, which closes its connection.
+pub(super) struct Daemon {
+    pub(super) name: String,
+    pub(super) progress: watch::Receiver<Progress>,
+    task: JoinHandle<()>,
+}
+
+/// Counts of a daemon's sessions and of its last desired state.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// Sessions that a leader has welcomed.
+    pub(super) sessions: u32,
+    /// Raft term of the last desired state; 0 while the present session has brought none.
+    pub(super) term: u64,
+    /// Volumes whose target is this node.
+    pub(super) targets: u32,
+    /// Those of them without an in-sync replica in the zone that is killed.
+    pub(super) targets_without_zone: u32,
+    /// Reason why the daemon has no session.
+    pub(super) failure: Option<String>,
+}
+
+impl Daemon {
+    pub(super) fn spawn(
+        name: String,
+        node: HollowNode,
+        members: Vec<String>,
+        zone_is_silent: watch::Receiver<bool>,
+    ) -> Self {
+        let (sender, progress) = watch::channel(Progress::default());
+        // Real nodes do not measure in step.
+        let mut usage =
+            interval_at(Instant::now() + USAGE_INTERVAL * (node.number % 100) / 100, USAGE_INTERVAL);
+        usage.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let state = DaemonState {
+            name: name.clone(),
+            node,
+            desired: None,
+            term: 0,
+            leader_hint: None,
+            usage,
+            zone_is_silent,
+            progress: sender,
+        };
+        Self { name, progress, task: tokio::spawn(state.run(members)) }
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+struct DaemonState {
+    name: String,
+    node: HollowNode,
+    desired: Option<DesiredNode>,
+    /// Highest term of the present session.
+    term: u64,
+    /// Address of the leader, if the last member has named it.
+    leader_hint: Option<String>,
+    usage: Interval,
+    zone_is_silent: watch::Receiver<bool>,
+    progress: watch::Sender<Progress>,
+}
+
+impl DaemonState {
+    /// Dials the members in turn, and follows one redirect without a delay.
+    async fn run(mut self, members: Vec<String>) {
+        let (mut next, mut delays) = (0, DIAL_BACKOFF.build());
+        loop {
+            let (began, is_redirected) = (Instant::now(), self.leader_hint.is_some());
+            let hinted = self.leader_hint.take().and_then(|hint| members.iter().position(|it| *it == hint));
+            next = hinted.unwrap_or((next + 1) % members.len());
+            let Err(end) = self.session(&members[next]).await;
+            let failure = Some(format!("{} has no session: {end:#}", self.name));
+            self.progress.send_modify(|progress| (progress.term, progress.failure) = (0, failure));
+            if began.elapsed() > SESSION_HOLDS {
+                delays = DIAL_BACKOFF.build();
+            }
+            if is_redirected || self.leader_hint.is_none() {
+                sleep(delays.next().unwrap_or(SESSION_HOLDS)).await;
+            }
+        }
+    }
+
+    async fn session(&mut self, member: &str) -> Result<Infallible> {
+        self.term = 0;
+        let endpoint = Endpoint::from_shared(format!("http://{member}"))?;
+        let channel = timeout(STEP_TIMEOUT, endpoint.connect()).await??;
+        let mut client = NodeSessionClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let (outgoing, to_send) = mpsc::channel(OUTGOING_MAX);
+        outgoing.try_send(self.message(FromNode::Hello(self.hello())))?;
+        let mut request = tonic::Request::new(ReceiverStream::new(to_send));
+        let identity = Identity::new(CLUSTER, Role::Node, self.name.as_str())?;
+        request.metadata_mut().insert(ASSERTED_IDENTITY_HEADER, identity.to_string().parse()?);
+        let mut incoming = timeout(STEP_TIMEOUT, client.session(request)).await??.into_inner();
+        let first = timeout(STEP_TIMEOUT, incoming.message()).await??;
+        match first.and_then(|message| message.body) {
+            Some(FromControl::Welcome(welcome)) => self.converse(&welcome, &outgoing, incoming).await,
+            Some(FromControl::Refusal(refusal)) => {
+                self.leader_hint = Some(refusal.leader_address).filter(|address| !address.is_empty());
+                bail!("refused: {}", refusal.message)
+            }
+            _ => bail!("neither welcome nor refusal came first"),
+        }
+    }
+
+    async fn converse(
+        &mut self,
+        welcome: &Welcome,
+        outgoing: &mpsc::Sender<NodeMessage>,
+        mut incoming: Streaming<ControlMessage>,
+    ) -> Result<Infallible> {
+        self.progress.send_modify(|it| (it.sessions, it.failure) = (it.sessions + 1, None));
+        let mut beats = interval(Duration::from_millis(welcome.heartbeat_interval_ms));
+        beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let silence = Duration::from_millis(welcome.session_timeout_ms);
+        let (mut heard, mut sequence, mut has_news) = (Instant::now(), 0, true);
+        loop {
+            // Desired states that have arrived are read first, so that one report answers them all.
+            tokio::select! {
+                biased;
+                _ = beats.tick() => {
+                    sequence += 1;
+                    let beat = self.message(FromNode::Heartbeat(Heartbeat { sequence }));
+                    timeout(STEP_TIMEOUT, outgoing.send(beat)).await??;
+                }
+                message = incoming.message() => {
+                    has_news |= self.take(message?.context("the member closed the session")?)?;
+                    heard = Instant::now();
+                }
+                _ = self.usage.tick() => {
+                    if let Some(desired) = &self.desired {
+                        has_news |= self.node.measure(desired);
+                    }
+                }
+                Ok(()) = self.zone_is_silent.changed() => has_news = true,
+                permit = outgoing.reserve(), if has_news => {
+                    has_news = false;
+                    if let Some(report) = self.report() {
+                        permit?.send(report);
+                    }
+                }
+                () = sleep_until(heard + silence) => bail!("the member is silent"),
+            }
+        }
+    }
+
+    /// Handles a message of the leader, and returns true if a report is due.
+    fn take(&mut self, message: ControlMessage) -> Result<bool> {
+        self.term = self.term.max(message.term);
+        let state = match message.body {
+            Some(FromControl::DesiredState(state)) => state,
+            Some(FromControl::Refusal(refusal)) => bail!("refused: {}", refusal.message),
+            _ => return Ok(false),
+        };
+        let desired = delta::decode(self.desired.as_ref(), state, message.revision)?;
+        let (mut targets, mut without_zone) = (0, 0);
+        let sets = desired.volumes.iter().filter_map(|volume| volume.replication.as_ref());
+        for set in sets.filter(|set| set.target == Some(set.local)) {
+            let needs_zone = set.replicas.iter().any(|it| it.role.is_member() && is_in_killed_zone(&it.node));
+            targets += 1;
+            without_zone += u32::from(!needs_zone);
+        }
+        self.progress.send_modify(|it| {
+            (it.term, it.targets, it.targets_without_zone) = (self.term, targets, without_zone)
+        });
+        self.desired = Some(desired);
+        Ok(true)
+    }
+
+    fn hello(&self) -> NodeHello {
+        NodeHello {
+            node_name: self.name.clone(),
+            cluster_id: self.desired.as_ref().map(|desired| desired.cluster.to_string()).unwrap_or_default(),
+            version_min: NODE_PROTOCOL_VERSION_MIN,
+            version_max: NODE_PROTOCOL_VERSION_MAX,
+            features: vec![delta::FEATURE.to_owned()],
+            instance_id: InstanceId::from_random(self.node.number.into()).to_string(),
+            boot_id: BootId::from_random(self.node.number.into()).to_string(),
+            software_version: env!("CARGO_PKG_VERSION").to_owned(),
+        }
+    }
+
+    fn report(&self) -> Option<NodeMessage> {
+        let zone_is_silent = *self.zone_is_silent.borrow();
+        let report = self.node.report(self.desired.as_ref()?, zone_is_silent);
+        Some(self.message(FromNode::Report(encode_report(&self.name, &report))))
+    }
+
+    fn message(&self, body: FromNode) -> NodeMessage {
+        let revision = self.desired.as_ref().map_or(0, |desired| desired.revision.index);
+        NodeMessage { term: self.term, revision, body: Some(body) }
+    }
+}

@@ -1,0 +1,18 @@
+//! Rigs for large clusters (docs/develop/scale-rigs.md). Each runs the programs beside this one.
+
+mod members;
+
+use anyhow::Result;
+
+/// Rig of `basalt-bench scale`.
+#[derive(clap::Subcommand)]
+pub(crate) enum Rig {
+    /// Three real members with hollow daemons over gRPC: creations, a soak, the leader's kill, a zone's loss
+    Members(members::Arguments),
+}
+
+pub(crate) fn run(rig: &Rig, json: bool) -> Result<()> {
+    match rig {
+        Rig::Members(arguments) => members::run(arguments, json),
+    }
+}
