@@ -70,9 +70,8 @@ enum Subject {
         arguments: Vec<String>,
     },
     /// Volumes of a real cluster of optimised programs, beside the bare disk, SPDK and Ceph;
-    /// `volume --idle 1000` measures what many idle volumes cost, `volume --kubernetes 1000` their creation
-    /// by kubectl, `volume --busy 64` many busy ones, `volume --checksums` checksums, and `volume --pgbench`
-    /// PostgreSQL
+    /// `volume --kubernetes 1000` measures the creation of many volumes by kubectl, `volume --busy 64` many
+    /// busy ones, `volume --checksums` checksums, and `volume --pgbench` PostgreSQL
     #[command(disable_help_flag = true)]
     Volume {
         /// Make this many volumes of three replicas through Kubernetes instead, in a development cluster

@@ -60,6 +60,17 @@ impl Line {
     ) -> Self {
         Self { name, value, bar, unit, pass: value < bar, detail }
     }
+
+    /// Line with a value that may reach the bar.
+    pub(crate) fn at_most(
+        name: &'static str,
+        bar: f64,
+        value: f64,
+        unit: &'static str,
+        detail: String,
+    ) -> Self {
+        Self { name, value, bar, unit, pass: value <= bar, detail }
+    }
 }
 
 /// Lines that are measured together.
@@ -109,5 +120,6 @@ mod tests {
         assert!(!Line::of_pairs("some", 0.95, &[(90.0, 100.0); 3]).unwrap().pass);
         assert!(Line::below("some", 2.0, 1.9, "s", String::new()).pass);
         assert!(!Line::below("some", 2.0, 2.0, "s", String::new()).pass);
+        assert!(Line::at_most("some", 0.0, 0.0, "", String::new()).pass);
     }
 }

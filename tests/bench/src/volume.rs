@@ -5,10 +5,9 @@ mod busy;
 mod ceph;
 mod chart;
 mod checksums;
-mod cluster;
+pub(crate) mod cluster;
 mod contender;
 mod fio;
-mod idle;
 mod pgbench;
 mod snapshot;
 mod spdk_volumes;
@@ -56,33 +55,30 @@ pub(crate) struct Options {
     /// A hugetlbfs with 2 GiB free, for SPDK
     #[arg(long, value_name = "DIR", default_value = "/dev/hugepages")]
     huge_dir: PathBuf,
-    /// Measure this many idle volumes of three replicas instead, in the first folder
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(3..=10_000))]
-    idle: Option<u32>,
     /// Measure this many volumes of three replicas instead, in the first folder. All get overwrites at
     /// depth 1 at once, for --pairs times --seconds
-    #[arg(long, value_name = "COUNT", conflicts_with = "idle")]
+    #[arg(long, value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=500))]
     busy: Option<u32>,
     /// Measure the cost of checksums instead, in the first folder and on 7 GiB of RAM: the bars are 0.9 and
     /// 0.75. Needs no other program
-    #[arg(long, conflicts_with_all = ["idle", "busy", "spdk_target"])]
+    #[arg(long, conflicts_with_all = ["busy", "spdk_target"])]
     checksums: bool,
     /// Measure overwrites just after a snapshot instead, in the first folder: attached, three replicas, with
     /// checksums
-    #[arg(long, conflicts_with_all = ["idle", "busy", "checksums", "spdk_target"])]
+    #[arg(long, conflicts_with_all = ["busy", "checksums", "spdk_target"])]
     snapshot: bool,
     /// Measure PostgreSQL instead, on a volume and directly in the first folder, with this scale factor.
     /// Needs root and Debian's postgresql; runs take whole seconds
     #[arg(long, value_name = "SCALE", num_args = 0..=1, default_missing_value = "20")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
-    #[arg(conflicts_with_all = ["idle", "busy", "checksums", "snapshot", "spdk_target"])]
+    #[arg(conflicts_with_all = ["busy", "checksums", "snapshot", "spdk_target"])]
     pgbench: Option<u32>,
     /// Compare three replicas with Ceph RBD too. Needs root, and Debian's ceph-mon and ceph-osd
-    #[arg(long, conflicts_with_all = ["idle", "busy", "checksums", "snapshot", "pgbench"])]
+    #[arg(long, conflicts_with_all = ["busy", "checksums", "snapshot", "pgbench"])]
     ceph: bool,
     /// Write an SVG chart of the attached volumes in the first folder
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["idle", "busy", "checksums", "snapshot", "pgbench"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["busy", "checksums", "snapshot", "pgbench"])]
     chart: Option<PathBuf>,
 }
 
@@ -117,9 +113,6 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
     }
     if options.snapshot {
         return snapshot::run(folders[0].path(), arguments.pairs, arguments.json);
-    }
-    if let Some(count) = options.idle {
-        return idle::run(folders[0].path(), count, arguments.json);
     }
     if let Some(count) = options.busy {
         return busy::run(folders[0].path(), count, duration * arguments.pairs, arguments.json);

@@ -1,5 +1,6 @@
 //! Rigs for large clusters (docs/develop/scale-rigs.md). Each runs the programs beside this one.
 
+mod daemons;
 mod members;
 
 use anyhow::Result;
@@ -9,10 +10,13 @@ use anyhow::Result;
 pub(crate) enum Rig {
     /// Three real members with hollow daemons over gRPC: creations, a soak, the leader's kill, a zone's loss
     Members(members::Arguments),
+    /// Three real daemons with many volumes: their idle cost, a kill, a stop, and a shortage of CPU time
+    Daemons(daemons::Arguments),
 }
 
 pub(crate) fn run(rig: &Rig, json: bool) -> Result<()> {
     match rig {
         Rig::Members(arguments) => members::run(arguments, json),
+        Rig::Daemons(arguments) => daemons::run(arguments, json),
     }
 }

@@ -24,31 +24,31 @@ use crate::rehome::node_spec;
 use crate::spdk::{free_address, start_listening};
 use crate::subject::{HOST, HOST_ID, Subject, TARGET_CORE};
 
-const COMMON_FLAGS: [&str; 3] =
-    ["--insecure-plaintext=true", "--cluster-name=bench", "--metrics-listen=127.0.0.1:0"];
+const COMMON_FLAGS: [&str; 2] = ["--insecure-plaintext=true", "--cluster-name=bench"];
 /// Changes that are under way at once.
 const CHANGES_AT_ONCE: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const WAIT_LIMIT: Duration = Duration::from_secs(600);
+pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy)]
-pub(super) struct Setup {
+pub(crate) struct Setup {
     /// Number of nodes, and of each volume's replicas.
-    pub(super) nodes: u8,
+    pub(crate) nodes: u8,
     /// True if all threads of all daemons run on the targets' core.
-    pub(super) shares_one_core: bool,
+    pub(crate) shares_one_core: bool,
 }
 
-pub(super) struct Cluster {
-    pub(super) nodes: Vec<Node>,
-    client: Client,
-    runtime: Runtime,
+pub(crate) struct Cluster {
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) client: Client,
+    pub(crate) runtime: Runtime,
     _member: Process,
     _folder: TempDir,
 }
 
-pub(super) struct Node {
-    pub(super) name: NodeName,
+pub(crate) struct Node {
+    pub(crate) name: NodeName,
+    pub(crate) metrics: SocketAddr,
     address: SocketAddr,
     command: Command,
     log: PathBuf,
@@ -56,11 +56,11 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         self.daemon = None;
     }
 
-    pub(super) fn start(&mut self) -> Result<()> {
+    pub(crate) fn start(&mut self) -> Result<()> {
         self.daemon = Some(start_listening(&mut self.command, &self.log, self.address)?);
         Ok(())
     }
@@ -68,7 +68,7 @@ impl Node {
 
 impl Cluster {
     /// Starts the processes, and waits until all pools are open.
-    pub(super) fn start(parent: &Path, setup: Setup) -> Result<Self> {
+    pub(crate) fn start(parent: &Path, setup: Setup) -> Result<Self> {
         let (owned, runtime, api) = (tempfile::tempdir_in(parent)?, Runtime::new()?, free_address()?);
         let folder = owned.path().canonicalize()?;
         let member = start_member(&folder, api)?;
@@ -77,7 +77,7 @@ impl Cluster {
             runtime.block_on(async { Client::new(ClientConfig::new(vec![api.to_string()], security)) })?;
         let mut cluster = Self { nodes: Vec::new(), client, runtime, _member: member, _folder: owned };
         for number in 0..setup.nodes {
-            let (name, address) = (format!("node-{number}"), free_address()?);
+            let (name, address, metrics) = (format!("node-{number}"), free_address()?, free_address()?);
             let data = folder.join(&name);
             let disk = data.with_extension("img");
             std::fs::File::create(&disk)?.set_len(DISK_BYTES)?;
@@ -89,9 +89,13 @@ impl Cluster {
                 command.args(["--cpu-list", &TARGET_CORE.to_string()]).arg(program("basaltd")?);
             }
             command.args(["node", "--no-pin=true", "--node", &name, &format!("--control={api}")]);
-            command.args(COMMON_FLAGS).arg("--data-dir").arg(&data);
-            let mut node =
-                Node { name: name.parse()?, address, command, log: data.with_extension("log"), daemon: None };
+            command
+                .args(COMMON_FLAGS)
+                .arg(format!("--metrics-listen={metrics}"))
+                .arg("--data-dir")
+                .arg(&data);
+            let log = data.with_extension("log");
+            let mut node = Node { name: name.parse()?, metrics, address, command, log, daemon: None };
             node.start()?;
             cluster.nodes.push(node);
         }
@@ -102,7 +106,13 @@ impl Cluster {
     }
 
     /// Creates thin volumes with default settings, and returns them in order once they are online.
-    pub(super) fn create(&self, sizes: &[u64], attached: bool) -> Result<Vec<Volume>> {
+    pub(crate) fn create(&self, sizes: &[u64], attached: bool) -> Result<Vec<Volume>> {
+        self.request(0, sizes, attached)?;
+        self.until(|volume| volume.state == VolumeState::Online && volume.attachments.attaching.is_empty())
+    }
+
+    /// Commits the creation of volumes, whose numbers begin at `first`.
+    pub(crate) fn request(&self, first: usize, sizes: &[u64], attached: bool) -> Result<()> {
         let attachment = Attachment {
             node: "host".parse()?,
             host_nqn: HOST.parse()?,
@@ -111,7 +121,7 @@ impl Cluster {
             vhost: false,
         };
         let (mut creations, mut attachments) = (Vec::new(), Vec::new());
-        for (number, size) in sizes.iter().enumerate() {
+        for (number, size) in (first..).zip(sizes) {
             let name: VolumeName = format!("volume-{number:06}").parse()?;
             let replicas = self.nodes.len().try_into()?;
             let mut spec = VolumeSpec { size: Bytes(*size), replicas, thin: true, ..VolumeSpec::default() };
@@ -125,30 +135,33 @@ impl Cluster {
             creations.push(Mutation::CreateVolume { name, uid: None, adopt: None, spec });
         }
         self.change(&creations)?;
-        self.change(&attachments)?;
-        self.until(|volume| volume.state == VolumeState::Online && volume.attachments.attaching.is_empty())
+        self.change(&attachments)
     }
 
-    /// Takes a snapshot, and waits until it exists.
-    pub(super) fn snapshot(&self, volume: &Volume, name: &str) -> Result<()> {
-        let (name, volume) = (name.parse()?, volume.name.clone());
-        self.change(&[Mutation::CreateSnapshot { name, uid: None, volume, adopt: None }])?;
+    /// Takes a snapshot of each volume, and waits until all exist.
+    pub(crate) fn snapshot(&self, volumes: &[Volume], suffix: &str) -> Result<()> {
+        let mut creations = Vec::new();
+        for volume in volumes {
+            let (name, volume) = (format!("{}-{suffix}", volume.name).parse()?, volume.name.clone());
+            creations.push(Mutation::CreateSnapshot { name, uid: None, volume, adopt: None });
+        }
+        self.change(&creations)?;
         let snapshots = || Ok(self.runtime.block_on(self.client.snapshots().all())?.items);
         until_all(snapshots, |snapshot| snapshot.state == VolumeState::Online).map(drop)
     }
 
     /// Waits until all volumes have reached a goal, and returns them by name.
-    pub(super) fn until(&self, goal: impl Fn(&Volume) -> bool) -> Result<Vec<Volume>> {
+    fn until(&self, goal: impl Fn(&Volume) -> bool) -> Result<Vec<Volume>> {
         until_all(|| Ok(self.runtime.block_on(self.client.volumes().all())?.items), goal)
     }
 
-    pub(super) fn subject(&self, volume: &Volume) -> Result<Subject> {
+    pub(crate) fn subject(&self, volume: &Volume) -> Result<Subject> {
         let target =
             self.nodes.iter().find(|node| node.name == volume.placement.node).context("no target")?;
         Ok(Subject::new(target.address, Nqn::new(&volume.identity.nqn)?, None))
     }
 
-    pub(super) fn daemon_pids(&self) -> Vec<u32> {
+    pub(crate) fn daemon_pids(&self) -> Vec<u32> {
         self.nodes.iter().filter_map(|node| Some(node.daemon.as_ref()?.0.id())).collect()
     }
 
@@ -163,7 +176,7 @@ fn start_member(folder: &Path, api: SocketAddr) -> Result<Process> {
     let (mut command, peer) = (Command::new(program("basalt-control")?), free_address()?);
     command
         .args(COMMON_FLAGS)
-        .args(["--bootstrap", "--member-id=1", "--data-dir"])
+        .args(["--metrics-listen=127.0.0.1:0", "--bootstrap", "--member-id=1", "--data-dir"])
         .arg(folder.join("control"));
     command.args([format!("--api-listen={api}"), format!("--api-peers=1={api}")]);
     command.args([format!("--peer-listen={peer}"), format!("--peers=1={peer}")]);

@@ -27,7 +27,7 @@ fn measure(&(folder, pairs): &(&Path, u32)) -> Result<Vec<Line>> {
         // Afterwards the volume shares nothing with earlier snapshots.
         iops(&Load { bytes: 128 << 10, depth: 16, ..Load::new(1, Work::Fill) })?;
         let before = iops(&overwrites)?;
-        cluster.snapshot(&volume, &format!("snapshot-{pair}"))?;
+        cluster.snapshot(std::slice::from_ref(&volume), &pair.to_string())?;
         rates.push((iops(&overwrites)?, before));
     }
     Ok(vec![Line::of_pairs("4 KiB overwrites in the 2 s after a snapshot, QD32, to before", 0.4, &rates)?])
