@@ -7,7 +7,7 @@ use basalt_kube::packages::{self, Requirement};
 use clap::{Args, Subcommand};
 
 use crate::architecture::Architecture;
-use crate::programs::{CLUSTER, Programs};
+use crate::programs::{CLUSTER, Programs, RELEASED};
 use crate::progress::Progress;
 use crate::workspace;
 
@@ -170,7 +170,8 @@ fn volume(arguments: &[String]) -> Result<()> {
     }
     let progress = Progress::start();
     packages::ensure(&[FIO, IP], &mut |text| progress.say(text))?;
-    finish(Command::new(beside_product(progress)?.path("basalt-bench")).arg("volume").args(arguments))
+    let programs = beside_product(&["basalt-control", "basaltd", "basalt-initiator"], progress)?;
+    finish(Command::new(programs.path("basalt-bench")).arg("volume").args(arguments))
 }
 
 fn scale(arguments: &[String]) -> Result<()> {
@@ -178,15 +179,16 @@ fn scale(arguments: &[String]) -> Result<()> {
     let programs = match Programs::given() {
         Some(given) => given,
         None if is_help => Programs::for_tests(&["basalt-bench"])?,
-        None => beside_product(Progress::start())?,
+        None if arguments[0] == "kubernetes" => beside_product(&RELEASED, Progress::start())?,
+        None => beside_product(&["basalt-control", "basaltd"], Progress::start())?,
     };
     finish(Command::new(programs.path("basalt-bench")).arg("scale").args(arguments))
 }
 
 /// Builds an optimised `basalt-bench` beside the shipped programs that it runs.
-fn beside_product(progress: Progress) -> Result<Programs> {
+fn beside_product(names: &[&str], progress: Progress) -> Result<Programs> {
     // Two builds into one folder, so that the benchmark's features stay out of the measured programs.
-    Programs::shipped(Architecture::NATIVE, &["basalt-control", "basaltd", "basalt-initiator"], progress)?;
+    Programs::shipped(Architecture::NATIVE, names, progress)?;
     Programs::optimised(Architecture::NATIVE, &["--package=basalt-bench"], &["basalt-bench"], progress)
 }
 

@@ -3,9 +3,9 @@
 //! A run fills the cluster, lets it soak, kills the leader, and then kills a zone. Times are taken from the
 //! desired states that the daemons get. Those are committed, and reading them adds no load to the members.
 
-mod daemon;
-mod group;
-mod report;
+pub(super) mod daemon;
+pub(super) mod group;
+pub(super) mod report;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ use crate::rehome::{HOST, node_spec};
 use daemon::{Daemon, Progress};
 use group::Group;
 
-const CLUSTER: &str = "bench";
+pub(super) const CLUSTER: &str = "bench";
 /// Zones of the nodes. Each node's name begins with its zone, and the first zone is killed.
 const ZONES: [&str; 3] = ["zone-a", "zone-b", "zone-c"];
 /// Start of each volume's name, which ends with its number.

@@ -1,6 +1,7 @@
 //! Rigs for large clusters (docs/develop/scale-rigs.md). Each runs the programs beside this one.
 
 mod daemons;
+mod kubernetes;
 mod members;
 
 use anyhow::Result;
@@ -12,11 +13,14 @@ pub(crate) enum Rig {
     Members(members::Arguments),
     /// Three real daemons with many volumes: their idle cost, a kill, a stop, and a shortage of CPU time
     Daemons(daemons::Arguments),
+    /// A real API server with the operator and the CSI controller: creations, writes, `status` and the page
+    Kubernetes(kubernetes::Arguments),
 }
 
 pub(crate) fn run(rig: &Rig, json: bool) -> Result<()> {
     match rig {
         Rig::Members(arguments) => members::run(arguments, json),
         Rig::Daemons(arguments) => daemons::run(arguments, json),
+        Rig::Kubernetes(arguments) => kubernetes::run(arguments, json),
     }
 }

@@ -46,7 +46,7 @@ const SESSION_HOLDS: Duration = Duration::from_secs(3);
 const USAGE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Handle of a hollow daemon. Dropping it kills the daemon, which closes its connection.
-pub(super) struct Daemon {
+pub(crate) struct Daemon {
     pub(super) name: String,
     pub(super) progress: watch::Receiver<Progress>,
     task: JoinHandle<()>,
@@ -68,7 +68,7 @@ pub(super) struct Progress {
 }
 
 impl Daemon {
-    pub(super) fn spawn(
+    pub(crate) fn spawn(
         name: String,
         node: HollowNode,
         members: Vec<String>,

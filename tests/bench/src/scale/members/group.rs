@@ -23,7 +23,7 @@ const MEMORY_LINES: [&str; MEMBERS] = [
 const LOG_TAIL_LINES: usize = 10;
 
 /// Raft group on loopback. Its processes and files are gone when it is dropped.
-pub(super) struct Group {
+pub(crate) struct Group {
     members: Vec<Member>,
     folder: TempDir,
 }
@@ -38,7 +38,7 @@ struct Member {
 }
 
 impl Group {
-    pub(super) fn start(control: &Path, parent: &Path) -> Result<Self> {
+    pub(crate) fn start(control: &Path, parent: &Path) -> Result<Self> {
         let folder = tempfile::tempdir_in(parent)
             .with_context(|| format!("cannot make a folder in {}", parent.display()))?;
         // Each port stays bound until its member starts, so that no other socket gets it.
@@ -69,7 +69,7 @@ impl Group {
     }
 
     /// Addresses for clients and daemons.
-    pub(super) fn endpoints(&self) -> Vec<String> {
+    pub(crate) fn endpoints(&self) -> Vec<String> {
         self.members.iter().map(|member| member.api.to_string()).collect()
     }
 

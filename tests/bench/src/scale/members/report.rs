@@ -18,7 +18,7 @@ const POOL_BYTES: u64 = 1 << 50;
 const GROWTH_BYTES: u64 = 16 << 20;
 
 /// State of a hollow node besides its desired state.
-pub(super) struct HollowNode {
+pub(crate) struct HollowNode {
     pub(super) number: u32,
     writing_percent: u64,
     /// Bytes that each writing volume holds.
@@ -26,7 +26,7 @@ pub(super) struct HollowNode {
 }
 
 impl HollowNode {
-    pub(super) fn new(number: u32, writing_percent: u8) -> Self {
+    pub(crate) fn new(number: u32, writing_percent: u8) -> Self {
         Self { number, writing_percent: writing_percent.into(), written: 0 }
     }
 
