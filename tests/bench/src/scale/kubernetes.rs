@@ -118,7 +118,8 @@ fn restart(rig: &Rig<'_>) -> Result<Vec<Line>> {
     until("the operator has reconciled all volumes", || {
         let (_, page) = basalt_http::get(metrics, "/metrics")?;
         let counts = series(&page, "basalt_operator_reconciles_total");
-        let done: f64 = counts.filter(|(labels, _)| label(labels, "kind") == "volume").map(|it| it.1).sum();
+        let is_done = |labels: &str| label(labels, "kind") == "volume" && label(labels, "result") == "ok";
+        let done: f64 = counts.filter(|it| is_done(it.0)).map(|it| it.1).sum();
         ensure!(done >= volumes, "{done} of {volumes}");
         Ok(())
     })?;
@@ -246,7 +247,11 @@ impl<'a> Rig<'a> {
         loop {
             thread::sleep(QUIET);
             let now = self.apiserver.writes()?;
-            if now == before || began.elapsed() > QUIET_WAIT_MAX {
+            if now == before {
+                return Ok(now);
+            }
+            if began.elapsed() > QUIET_WAIT_MAX {
+                eprintln!("the writes have not ceased after {QUIET_WAIT_MAX:?}, so their count is not exact");
                 return Ok(now);
             }
             before = now;
