@@ -13,6 +13,7 @@ mod floor;
 mod founding;
 mod history;
 mod keys;
+mod measurements;
 mod member;
 mod membership;
 mod peers;

@@ -156,6 +156,7 @@ impl<D: Disk> Member<D> {
         if ticks > 0 {
             self.tick_requests();
             self.tick_sessions();
+            self.tick_measurements();
             self.tick_running_time();
             self.tick_scheduling();
             self.tick_cordons();

@@ -63,6 +63,7 @@ pub(crate) struct Sessions {
     /// Nodes that are live in the state but have no session, with the start of their absence.
     absent: BTreeMap<NodeName, Instant>,
     pub(crate) refused: RefusedDaemons,
+    pub(crate) pacer: basalt_model::MeasurementPacer,
 }
 
 impl Sessions {
@@ -426,6 +427,7 @@ impl<D: Disk> Member<D> {
         let pending_reservations = self.pending_reservations(session);
         let changed = self.state.report_to_propose(self.report_of(session, node));
         let live = node.liveness.is_live();
+        let changed = self.paced(name, changed);
         if let Some(session) = self.sessions.sessions.get_mut(&id) {
             session.settled =
                 live && changed.is_none() && confirmed.is_empty() && pending_reservations.is_empty();

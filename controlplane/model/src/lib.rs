@@ -36,6 +36,7 @@ mod defaults;
 mod desired;
 mod key_users;
 mod keys;
+mod measurements;
 mod news;
 mod nodes;
 mod old_levels;
@@ -72,6 +73,7 @@ pub use ids::{
     Timestamp, VolumeId, VolumeName,
 };
 pub use keys::{Key, KeyChange, KeyRefusal, KeyStage, KeyUser, KeyView};
+pub use measurements::MeasurementPacer;
 pub use mutation::Mutation;
 pub use nodes::{
     AllocationUnit, CacheObserved, CacheRefusal, CacheSpec, CommittedSpace, Cordon, CordonPhase,

@@ -5,6 +5,7 @@ mod belonging;
 mod cluster;
 mod cordons;
 mod floor;
+mod measurements;
 mod replay;
 mod reservations;
 mod sockets;

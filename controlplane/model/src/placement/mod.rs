@@ -295,4 +295,4 @@ impl<'a> Pools<'a> {
 }
 
 /// Low watermark: moves out of a pool stop at this usage. They start above [`space::NEAR_FULL`].
-const LOW_WATERMARK_PERCENT: u64 = 80;
+pub(crate) const LOW_WATERMARK_PERCENT: u64 = 80;

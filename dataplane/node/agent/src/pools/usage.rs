@@ -1,5 +1,5 @@
 //! Space used by pools and volumes. It is sampled at an interval, because under load it changes with every
-//! request, and each change of a report is a raft command.
+//! request, and each change of a report may be a raft command.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
