@@ -30,6 +30,8 @@ pub(super) struct Index {
     pub(super) targets: BTreeMap<NodeName, u32>,
     /// Volumes without a mirror that a node holds, and so serves.
     pub(super) unmirrored: BTreeMap<NodeName, u32>,
+    /// Number of volumes that a node shares with each of its peers.
+    pub(super) peers: BTreeMap<NodeName, BTreeMap<NodeName, u32>>,
     /// Rebuilds that are admitted.
     pub(super) rebuilds: BTreeMap<(RebuildSide, NodeName), u32>,
 }
@@ -94,6 +96,11 @@ impl Index {
         let Some(replication) = &volume.replication else {
             return edit(&mut self.unmirrored, &volume.placement.node, count);
         };
+        for node in replication.replicas.iter().map(|replica| replica.node()) {
+            for other in replication.replicas.iter().filter(|other| other.node() != node) {
+                edit(&mut self.peers, node, |peers| edit(peers, other.node(), count));
+            }
+        }
         let target = replication.target_replica();
         if let Some(target) = target.or(replication.replicas.first()) {
             edit(&mut self.targets, target.node(), count);

@@ -192,6 +192,11 @@ impl Data {
         self.index.targets.get(node).copied().unwrap_or_default()
     }
 
+    /// Nodes with which a node shares volumes, and the number of those volumes; `None` if there is none.
+    pub(crate) fn peers_of(&self, node: &NodeName) -> Option<&BTreeMap<NodeName, u32>> {
+        self.index.peers.get(node)
+    }
+
     /// Claims of volumes and snapshots on a pool.
     pub(crate) fn claim(&self, placement: &Placement) -> CommittedSpace {
         self.index.claims.get(placement).copied().unwrap_or_default()

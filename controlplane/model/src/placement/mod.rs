@@ -22,11 +22,16 @@ use std::collections::{BTreeMap, BTreeSet};
 /// too much for their number to measure load.
 pub(crate) const FEW_VOLUMES: u64 = 8;
 
-/// Zones that the replicas of a volume are in.
+/// Number of peers from which a node prefers its present ones. Fewer peers need fewer links; more peers share
+/// the rebuilds after the node's loss.
+const PEERS_WANTED: usize = 32;
+
+/// Zones and nodes that the replicas of a volume are in.
 #[derive(Default)]
 pub(crate) struct Spread<'a> {
     label: Option<&'a str>,
     taken: BTreeSet<Option<&'a String>>,
+    holders: Vec<NodeName>,
 }
 
 impl<'a> Spread<'a> {
@@ -35,7 +40,11 @@ impl<'a> Spread<'a> {
         label: Option<&'a str>,
         replicas: impl IntoIterator<Item = &'p Placement>,
     ) -> Self {
-        Self { label, taken: replicas.into_iter().map(|placement| nodes.zone(placement, label)).collect() }
+        let (taken, holders) = replicas
+            .into_iter()
+            .map(|placement| (nodes.zone(placement, label), placement.node.clone()))
+            .unzip();
+        Self { label, taken, holders }
     }
 
     pub(crate) fn zones(&self) -> usize {
@@ -45,6 +54,12 @@ impl<'a> Spread<'a> {
     /// Returns true if no replica is in the zone of this pool.
     pub(crate) fn is_new(&self, nodes: &Nodes, placement: &Placement) -> bool {
         !self.taken.contains(&nodes.zone(placement, self.label))
+    }
+
+    /// Returns the number of the volume's nodes that a replica on `node` would take beyond [`PEERS_WANTED`].
+    fn surplus_peers(&self, data: &Data, node: &NodeName) -> usize {
+        let peers = self.holders.iter().filter_map(|holder| data.peers_of(holder));
+        peers.filter(|peers| peers.len() >= PEERS_WANTED && !peers.contains_key(node)).count()
     }
 }
 
@@ -109,8 +124,8 @@ struct Fit {
 
 impl Request<'_> {
     /// Chooses among the pools with the highest [`Rank`] that are `open` to another replica. Of those whose
-    /// room is comparable to the most, the least loaded wins, then the one with the most room, then the first
-    /// by name.
+    /// room is comparable to the most, the one that adds the fewest surplus peers wins, then the least
+    /// loaded, then the one with the most room, then the first by name.
     pub(crate) fn place(
         &self,
         pools: Pools<'_>,
@@ -158,7 +173,10 @@ impl Request<'_> {
             return Err(refused);
         };
         let best = fits.into_iter().filter(|fit| fit.rank == rank && is_comparable(fit.free, most));
-        best.min_by_key(|fit| (fit.load, Reverse(fit.free))).map(|fit| fit.placement).ok_or(refused)
+        let surplus = |fit: &Fit| self.spread.surplus_peers(pools.data, &fit.placement.node);
+        best.min_by_key(|fit| (surplus(fit), fit.load, Reverse(fit.free)))
+            .map(|fit| fit.placement)
+            .ok_or(refused)
     }
 
     /// Ranks a pool that is in service, or counts why it has no room.

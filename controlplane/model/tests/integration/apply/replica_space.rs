@@ -347,3 +347,25 @@ fn copies_for_clones_make_way_for_those_of_the_snapshots_own_volume() {
     (0..3).for_each(|_| played.pass(16));
     assert!(played.replicas() == [0, 5, 6] && played.holders().ends_with(&[5, 6]), "{:?}", played.holders());
 }
+
+#[test]
+fn a_node_with_32_peers_prefers_them_unless_a_zone_is_at_stake() {
+    let mut played = Played::new(40);
+    let nodes = |played: &Played| {
+        let placements = played.state.volumes().values().flat_map(|volume| volume.placements());
+        placements.map(|at| number(&at.node)).collect::<BTreeSet<_>>()
+    };
+    let mut spec = replicated(2);
+    spec.replica_policy.spread_label = Some("zone".into());
+    let create = |n| Mutation::CreateVolume { name: name(n), uid: None, adopt: None, spec: spec.clone() };
+    for n in 0..38 {
+        played.propose(create(n)).unwrap();
+    }
+    assert_eq!(nodes(&played).len(), 1 + 32);
+    let mut other = node_spec(false);
+    other.pools.get_mut(&pool()).unwrap().labels.insert("zone".into(), "other".into());
+    let stranger = (0..40).find(|n| !nodes(&played).contains(n)).unwrap();
+    played.apply(Body::PutNode { name: node(stranger), uid: None, spec: other }).unwrap();
+    played.propose(create(38)).unwrap();
+    assert!(nodes(&played).contains(&stranger));
+}
