@@ -22,8 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// too much for their number to measure load.
 pub(crate) const FEW_VOLUMES: u64 = 8;
 
-/// Number of peers from which a node prefers its present ones. Fewer peers need fewer links; more peers share
-/// the rebuilds after the node's loss.
+/// Number of peers from which a node seeks no more. Fewer peers need fewer links; more peers share the
+/// rebuilds after the node's loss.
 const PEERS_WANTED: usize = 32;
 
 /// Zones and nodes that the replicas of a volume are in.
@@ -56,10 +56,12 @@ impl<'a> Spread<'a> {
         !self.taken.contains(&nodes.zone(placement, self.label))
     }
 
-    /// Returns the number of the volume's nodes that a replica on `node` would take beyond [`PEERS_WANTED`].
+    /// Returns the number of new pairs of peers that a replica on `node` would make, of nodes that both have
+    /// [`PEERS_WANTED`]. A node with fewer is open to all, or else a new node would get no replicas.
     fn surplus_peers(&self, data: &Data, node: &NodeName) -> usize {
-        let peers = self.holders.iter().filter_map(|holder| data.peers_of(holder));
-        peers.filter(|peers| peers.len() >= PEERS_WANTED && !peers.contains_key(node)).count()
+        let enough = |name: &NodeName| data.peers_of(name).filter(|peers| peers.len() >= PEERS_WANTED);
+        let Some(peers) = enough(node) else { return 0 };
+        self.holders.iter().filter(|holder| !peers.contains_key(*holder) && enough(holder).is_some()).count()
     }
 }
 

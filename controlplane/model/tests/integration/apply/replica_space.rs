@@ -349,23 +349,39 @@ fn copies_for_clones_make_way_for_those_of_the_snapshots_own_volume() {
 }
 
 #[test]
-fn a_node_with_32_peers_prefers_them_unless_a_zone_is_at_stake() {
-    let mut played = Played::new(40);
-    let nodes = |played: &Played| {
-        let placements = played.state.volumes().values().flat_map(|volume| volume.placements());
-        placements.map(|at| number(&at.node)).collect::<BTreeSet<_>>()
-    };
-    let mut spec = replicated(2);
-    spec.replica_policy.spread_label = Some("zone".into());
-    let create = |n| Mutation::CreateVolume { name: name(n), uid: None, adopt: None, spec: spec.clone() };
-    for n in 0..38 {
-        played.propose(create(n)).unwrap();
+fn nodes_with_32_peers_avoid_each_other_but_not_a_new_node_or_zone() {
+    /// Creates a volume with its first replica on a node. Returns the highest of its nodes.
+    fn add(played: &mut Played, on: u8, replicas: u8, label: Option<&str>) -> u8 {
+        let n = u8::try_from(played.state.volumes().len()).unwrap();
+        let mut spec = replicated(replicas);
+        spec.selector.preferred = Some(node(on));
+        spec.replica_policy.spread_label = label.map(Into::into);
+        played.propose(Mutation::CreateVolume { name: name(n), uid: None, adopt: None, spec }).unwrap();
+        played.state.volume_named(&name(n)).unwrap().placements().map(|at| number(&at.node)).max().unwrap()
     }
-    assert_eq!(nodes(&played).len(), 1 + 32);
+
+    // Nodes 0 and 33 each get the peers 1 to 32. Of those only node 1 stays open, and it has the most load.
+    let mut played = Played::new(33);
+    for _ in 0..32 {
+        add(&mut played, 0, 2, None);
+    }
+    played.add_node(33, "");
+    for _ in 0..32 {
+        add(&mut played, 33, 2, None);
+    }
+    for _ in 0..32 {
+        add(&mut played, 1, 1, None);
+    }
+    for n in 2..=32 {
+        played.apply(Body::PutNode { name: node(n), uid: None, spec: node_spec(true) }).unwrap();
+    }
+    assert_eq!(add(&mut played, 0, 2, None), 1);
+
+    played.add_node(34, "");
+    assert_eq!(add(&mut played, 0, 2, None), 34);
+
     let mut other = node_spec(false);
     other.pools.get_mut(&pool()).unwrap().labels.insert("zone".into(), "other".into());
-    let stranger = (0..40).find(|n| !nodes(&played).contains(n)).unwrap();
-    played.apply(Body::PutNode { name: node(stranger), uid: None, spec: other }).unwrap();
-    played.propose(create(38)).unwrap();
-    assert!(nodes(&played).contains(&stranger));
+    played.apply(Body::PutNode { name: node(33), uid: None, spec: other }).unwrap();
+    assert_eq!(add(&mut played, 0, 2, Some("zone")), 33);
 }
