@@ -121,6 +121,15 @@ fn steps_are_committed_within_the_budget() {
 }
 
 #[test]
+fn any_change_from_zero_is_a_step() {
+    let mut cluster = Cluster::new(MANY);
+    cluster.pool().reclaimable = Bytes(MIB);
+    cluster.report();
+    let pools = &cluster.state().nodes()[&node_name("n1")].observed.pools;
+    assert_eq!(pools.values().next().unwrap().reclaimable, Bytes(MIB));
+}
+
+#[test]
 fn facts_and_thresholds_do_not_wait_for_the_budget() {
     let mut cluster = Cluster::new(MANY);
     // This turn takes the budget of five seconds.

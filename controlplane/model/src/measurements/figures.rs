@@ -125,10 +125,12 @@ fn thresholds(pool: &PoolObserved) -> [bool; 4] {
     ]
 }
 
-/// Takes a size or a rate.
+/// Takes a size or a rate. Any change from zero is a step, because users take zero for an empty volume or a
+/// clean cache.
 fn bytes(field: &mut u64) -> Figure {
     let value = take(field);
-    Figure { value, step: (value / 8).max(BYTES_STEP_MIN), settles: true }
+    let step = if value == 0 { 1 } else { (value / 8).max(BYTES_STEP_MIN) };
+    Figure { value, step, settles: true }
 }
 
 /// Takes a count, and leaves the fact whether it is zero.
