@@ -77,8 +77,8 @@ fn kind_of(state: &State, change: &Change) -> Option<EventKind> {
         Change::Desired(_) | Change::Trash(_) | Change::Key(_) | Change::Cordon(_) | Change::Balance => {
             return None;
         }
-        Change::Volume(id) => EventKind::Volume(Arc::new(state.volumes().get(id)?.clone())),
-        Change::Snapshot(id) => EventKind::Snapshot(Arc::new(state.snapshots().get(id)?.clone())),
+        Change::Volume(id) => EventKind::Volume(state.volumes().shared(id)?),
+        Change::Snapshot(id) => EventKind::Snapshot(state.snapshots().shared(id)?),
         Change::SnapshotRemoved(id, name) => EventKind::SnapshotRemoved { id: *id, name: name.clone() },
         Change::VolumeRemoved(id, name) => EventKind::VolumeRemoved { id: *id, name: name.clone() },
     })

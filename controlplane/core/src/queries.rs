@@ -15,15 +15,15 @@ impl<D: Disk> Member<D> {
         match read {
             Read::Node(name) => ReadResult::Node(self.state.nodes().get(name).cloned().map(Arc::new)),
             Read::Nodes(page) => self.list_nodes(page),
-            Read::Volume(name) => ReadResult::Volume(self.state.volume_named(name).cloned().map(Arc::new)),
-            Read::VolumeById(id) => ReadResult::Volume(self.state.volumes().get(id).cloned().map(Arc::new)),
+            Read::Volume(name) => {
+                ReadResult::Volume(self.state.volume_named(name).and_then(|it| self.share_volume(it)))
+            }
+            Read::VolumeById(id) => ReadResult::Volume(self.state.volumes().shared(id)),
             Read::Volumes(page) => self.list_volumes(page),
             Read::Snapshot(name) => {
-                ReadResult::Snapshot(self.state.snapshot_named(name).cloned().map(Arc::new))
+                ReadResult::Snapshot(self.state.snapshot_named(name).and_then(|it| self.share_snapshot(it)))
             }
-            Read::SnapshotById(id) => {
-                ReadResult::Snapshot(self.state.snapshots().get(id).cloned().map(Arc::new))
-            }
+            Read::SnapshotById(id) => ReadResult::Snapshot(self.state.snapshots().shared(id)),
             Read::Snapshots(page) => self.list_snapshots(page),
             Read::Trash(page) => self.list_trash(page),
             Read::TrashById(id) => {
@@ -38,6 +38,14 @@ impl<D: Disk> Member<D> {
             Read::State => ReadResult::State(Arc::new(self.state.clone())),
             Read::Cluster => ReadResult::Cluster(self.cluster_view()),
         }
+    }
+
+    fn share_volume(&self, volume: &Volume) -> Option<Arc<Volume>> {
+        self.state.volumes().shared(&volume.id)
+    }
+
+    fn share_snapshot(&self, snapshot: &Snapshot) -> Option<Arc<Snapshot>> {
+        self.state.snapshots().shared(&snapshot.id)
     }
 
     fn page_size(&self, page: &Page) -> usize {
@@ -63,7 +71,7 @@ impl<D: Disk> Member<D> {
         let named = self.state.named_volumes(name.as_ref()).take_while(|_| released_after.is_none());
         let id: Option<VolumeId> = released_after.and_then(|id| id.parse().ok());
         let mut rest = named.chain(self.state.released_volumes(id));
-        let items: Vec<Arc<Volume>> = rest.by_ref().take(limit).cloned().map(Arc::new).collect();
+        let items: Vec<_> = rest.by_ref().take(limit).filter_map(|it| self.share_volume(it)).collect();
         let next = rest.next().and(items.last()).map(|volume| match volume.lifecycle {
             basalt_model::Lifecycle::Released => format!("{RELEASED}{}", volume.id),
             _ => volume.name.to_string(),
@@ -79,7 +87,7 @@ impl<D: Disk> Member<D> {
         let named = self.state.named_snapshots(name.as_ref()).take_while(|_| released_after.is_none());
         let id: Option<VolumeId> = released_after.and_then(|id| id.parse().ok());
         let mut rest = named.chain(self.state.released_snapshots(id));
-        let items: Vec<Arc<Snapshot>> = rest.by_ref().take(limit).cloned().map(Arc::new).collect();
+        let items: Vec<_> = rest.by_ref().take(limit).filter_map(|it| self.share_snapshot(it)).collect();
         let next = rest.next().and(items.last()).map(|snapshot| match snapshot.lifecycle {
             basalt_model::Lifecycle::Released => format!("{RELEASED}{}", snapshot.id),
             _ => snapshot.name.to_string(),

@@ -10,6 +10,7 @@ use crate::keys::Keys;
 use crate::nodes::{Cordon, Node, Nodes};
 use crate::placement::{Balance, Policies};
 use crate::state::{Member, RequestRecord, State};
+use crate::tables::Table;
 use crate::trash::{DroppedReplicas, Trash};
 use basalt_desired::{Reservation, SpaceReport};
 use serde::Deserialize;
@@ -95,16 +96,16 @@ pub(crate) struct Stored {
     members: BTreeMap<MemberId, Member>,
     retired: BTreeSet<MemberId>,
     nodes: BTreeMap<NodeName, Node>,
-    volumes: BTreeMap<VolumeId, Volume>,
+    volumes: Table<VolumeId, Volume>,
     requests: BTreeMap<RequestId, RequestRecord>,
     #[serde(default)]
     cordons: BTreeMap<NodeName, Cordon>,
     #[serde(default)]
-    snapshots: BTreeMap<VolumeId, Snapshot>,
+    snapshots: Table<VolumeId, Snapshot>,
     #[serde(default)]
     expendable: BTreeSet<VolumeId>,
     #[serde(default)]
-    space: BTreeMap<VolumeId, BTreeMap<NodeName, SpaceReport>>,
+    space: Table<VolumeId, BTreeMap<NodeName, SpaceReport>>,
     #[serde(default)]
     reservations: BTreeMap<VolumeId, Reservation>,
     #[serde(default)]

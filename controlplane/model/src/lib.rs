@@ -24,6 +24,7 @@ pub mod report;
 pub mod running_time;
 pub mod scheduler;
 pub mod state;
+pub mod tables;
 pub mod trash;
 
 mod admission;
@@ -42,7 +43,6 @@ mod nodes;
 mod old_levels;
 mod placement;
 mod refusal_kind;
-mod tables;
 
 pub use apply::RenameRefusal;
 pub use balance::{NodeTargets, PlanOptions, PoolFill, RebalancePlan};

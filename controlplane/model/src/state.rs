@@ -14,6 +14,7 @@ use crate::nodes::{CommittedSpace, Cordon, Node, Nodes, Placement, Room, Tombsto
 use crate::old_levels::{self, OldRule};
 use crate::placement::{Policies, Pools};
 use crate::refusal::Refusal;
+use crate::tables::Table;
 use crate::trash::{DroppedReplicas, Trash};
 use basalt_desired::Reservation;
 use basalt_ids::{KeyId, WrappedKey};
@@ -23,6 +24,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use crate::command::Member;
 
 /// State of the cluster. Equal on all members at the same revision.
+///
+/// A clone is a cheap, immutable view: it shares the records of each [`Table`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Stored")]
 pub struct State {
@@ -289,7 +292,7 @@ impl State {
     }
 
     /// The volumes by id.
-    pub fn volumes(&self) -> &BTreeMap<VolumeId, Volume> {
+    pub fn volumes(&self) -> &Table<VolumeId, Volume> {
         self.data.volumes()
     }
 
@@ -314,7 +317,7 @@ impl State {
     }
 
     /// The snapshots by id.
-    pub fn snapshots(&self) -> &BTreeMap<VolumeId, Snapshot> {
+    pub fn snapshots(&self) -> &Table<VolumeId, Snapshot> {
         self.data.snapshots()
     }
 

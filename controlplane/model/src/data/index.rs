@@ -3,7 +3,7 @@
 use super::{DatasetRef, Kind, Lifecycle, Volume};
 use crate::ids::{NodeName, SnapshotName, VolumeId, VolumeName};
 use crate::nodes::{CommittedSpace, Placement};
-use crate::tables::edit;
+use crate::tables::{Table, edit};
 use basalt_desired::ReplicaRole;
 use basalt_ids::KeyId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,16 +11,18 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Lookup tables and sums. No entry is empty, so that an index equals one that is built anew.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Index {
-    pub(super) by_name: BTreeMap<VolumeName, VolumeId>,
-    pub(super) by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
+    pub(super) by_name: Table<VolumeName, VolumeId>,
+    pub(super) by_node: Table<NodeName, BTreeSet<VolumeId>>,
     /// Volumes for which a node is to have a socket.
     pub(super) sockets_by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
-    pub(super) snapshots_by_name: BTreeMap<SnapshotName, VolumeId>,
-    pub(super) snapshots_by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
-    pub(super) snapshots_by_source: BTreeMap<VolumeId, BTreeSet<VolumeId>>,
-    pub(super) clones_by_origin: BTreeMap<VolumeId, BTreeSet<VolumeId>>,
+    pub(super) snapshots_by_name: Table<SnapshotName, VolumeId>,
+    pub(super) snapshots_by_node: Table<NodeName, BTreeSet<VolumeId>>,
+    pub(super) snapshots_by_source: Table<VolumeId, BTreeSet<VolumeId>>,
+    pub(super) clones_by_origin: Table<VolumeId, BTreeSet<VolumeId>>,
+    pub(super) released_volumes: BTreeSet<VolumeId>,
+    pub(super) released_snapshots: BTreeSet<VolumeId>,
     /// Volumes and snapshots by their key.
-    pub(super) by_key: BTreeMap<KeyId, BTreeSet<VolumeId>>,
+    pub(super) by_key: Table<KeyId, BTreeSet<VolumeId>>,
     pub(super) claims: BTreeMap<Placement, CommittedSpace>,
     /// Sums of [`Volume::unshared_in`].
     pub(super) mapped: BTreeMap<Placement, u128>,
@@ -51,20 +53,24 @@ impl Index {
         let list = |ids: &mut BTreeSet<VolumeId>| if adds { ids.insert(id) } else { ids.remove(&id) };
         let claim = if adds { CommittedSpace::add } else { CommittedSpace::remove };
         if let Some(key) = &dataset.key {
-            edit(&mut self.by_key, key, list);
+            self.by_key.edit(key, list);
         }
         for replica in dataset.replicas.all().filter(|replica| !replica.in_sync) {
             edit(&mut self.arriving, replica.placement, list);
+        }
+        if *dataset.lifecycle == Lifecycle::Released {
+            let is_volume = matches!(dataset.kind, Kind::Volume(_));
+            list(if is_volume { &mut self.released_volumes } else { &mut self.released_snapshots });
         }
 
         match dataset.kind {
             Kind::Volume(volume) => {
                 note_name(&mut self.by_name, &volume.name, dataset, listing);
                 if let Some(origin) = volume.origin() {
-                    edit(&mut self.clones_by_origin, &origin, list);
+                    self.clones_by_origin.edit(&origin, list);
                 }
                 for placement in volume.placements() {
-                    edit(&mut self.by_node, &placement.node, list);
+                    self.by_node.edit(&placement.node, list);
                     edit(&mut self.claims, placement, |sum| claim(sum, volume.claim_on(&placement.node)));
                     let mapped = u128::from(volume.unshared_in(placement).0);
                     edit(
@@ -80,9 +86,9 @@ impl Index {
             }
             Kind::Snapshot(snapshot) => {
                 note_name(&mut self.snapshots_by_name, &snapshot.name, dataset, listing);
-                edit(&mut self.snapshots_by_source, &snapshot.source, list);
+                self.snapshots_by_source.edit(&snapshot.source, list);
                 for placement in snapshot.placements() {
-                    edit(&mut self.snapshots_by_node, &placement.node, list);
+                    self.snapshots_by_node.edit(&placement.node, list);
                     edit(&mut self.claims, placement, |sum| claim(sum, snapshot.claim()));
                 }
                 if snapshot.unfinished_import().is_some() {
@@ -115,7 +121,7 @@ impl Index {
 }
 
 /// A released volume or snapshot has no name.
-fn note_name<K: Ord + Clone>(ids: &mut BTreeMap<K, VolumeId>, name: &K, of: DatasetRef<'_>, how: Listing) {
+fn note_name<K: Ord + Clone>(ids: &mut Table<K, VolumeId>, name: &K, of: DatasetRef<'_>, how: Listing) {
     match how {
         _ if *of.lifecycle == Lifecycle::Released => None,
         Listing::Add => ids.insert(name.clone(), of.id),

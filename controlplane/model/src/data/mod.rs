@@ -58,6 +58,7 @@ pub use volume::{
 
 use crate::ids::{Bytes, NodeName, Revision, SnapshotName, VolumeId, VolumeName};
 use crate::nodes::{CommittedSpace, Placement};
+use crate::tables::Table;
 use basalt_desired::{Reservation, SpaceReport};
 use basalt_ids::KeyId;
 use index::{Index, Listing};
@@ -68,15 +69,15 @@ use std::ops::Bound;
 /// Tables of volumes and snapshots. Every change goes through a method that also updates the index.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Data {
-    volumes: BTreeMap<VolumeId, Volume>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    snapshots: BTreeMap<VolumeId, Snapshot>,
+    volumes: Table<VolumeId, Volume>,
+    #[serde(skip_serializing_if = "Table::is_empty")]
+    snapshots: Table<VolumeId, Snapshot>,
     /// Snapshots that are deleted when their space is needed.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     expendable: BTreeSet<VolumeId>,
     /// Last measurement of each replica of a volume or snapshot, by its node.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    space: BTreeMap<VolumeId, BTreeMap<NodeName, SpaceReport>>,
+    #[serde(skip_serializing_if = "Table::is_empty")]
+    space: Table<VolumeId, BTreeMap<NodeName, SpaceReport>>,
     /// Reservations by volume; a volume without one has the default.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     reservations: BTreeMap<VolumeId, Reservation>,
@@ -91,10 +92,10 @@ impl Data {
 
     /// Takes the stored tables, and builds their index.
     pub(crate) fn restore(
-        volumes: BTreeMap<VolumeId, Volume>,
-        snapshots: BTreeMap<VolumeId, Snapshot>,
+        volumes: Table<VolumeId, Volume>,
+        snapshots: Table<VolumeId, Snapshot>,
         expendable: BTreeSet<VolumeId>,
-        space: BTreeMap<VolumeId, BTreeMap<NodeName, SpaceReport>>,
+        space: Table<VolumeId, BTreeMap<NodeName, SpaceReport>>,
         reservations: BTreeMap<VolumeId, Reservation>,
     ) -> Self {
         let mut index = Index::default();
@@ -104,7 +105,7 @@ impl Data {
     }
 
     /// The volumes by id.
-    pub(crate) fn volumes(&self) -> &BTreeMap<VolumeId, Volume> {
+    pub(crate) fn volumes(&self) -> &Table<VolumeId, Volume> {
         &self.volumes
     }
 
@@ -115,15 +116,13 @@ impl Data {
 
     /// The volumes that have a name, from the one after `after` on, by name.
     pub(crate) fn named_volumes(&self, after: Option<&VolumeName>) -> impl Iterator<Item = &Volume> {
-        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.index.by_name.range((start, Bound::Unbounded)).filter_map(|(_, id)| self.volumes.get(id))
+        self.index.by_name.after(after).filter_map(|(_, id)| self.volumes.get(id))
     }
 
     /// The volumes that were released, from the one after `after` on, by id.
     pub(crate) fn released_volumes(&self, after: Option<VolumeId>) -> impl Iterator<Item = &Volume> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let rest = self.volumes.range((start, Bound::Unbounded));
-        rest.map(|(_, volume)| volume).filter(|volume| volume.lifecycle == Lifecycle::Released)
+        self.index.released_volumes.range((start, Bound::Unbounded)).filter_map(|id| self.volumes.get(id))
     }
 
     /// The volumes whose data is on this node, by id.
@@ -132,7 +131,7 @@ impl Data {
     }
 
     /// The snapshots by id.
-    pub(crate) fn snapshots(&self) -> &BTreeMap<VolumeId, Snapshot> {
+    pub(crate) fn snapshots(&self) -> &Table<VolumeId, Snapshot> {
         &self.snapshots
     }
 
@@ -143,16 +142,13 @@ impl Data {
 
     /// The snapshots that have a name, from the one after `after` on, by name.
     pub(crate) fn named_snapshots(&self, after: Option<&SnapshotName>) -> impl Iterator<Item = &Snapshot> {
-        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let named = self.index.snapshots_by_name.range((start, Bound::Unbounded));
-        named.filter_map(|(_, id)| self.snapshots.get(id))
+        self.index.snapshots_by_name.after(after).filter_map(|(_, id)| self.snapshots.get(id))
     }
 
     /// The snapshots that were released, from the one after `after` on, by id.
     pub(crate) fn released_snapshots(&self, after: Option<VolumeId>) -> impl Iterator<Item = &Snapshot> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let rest = self.snapshots.range((start, Bound::Unbounded)).map(|(_, snapshot)| snapshot);
-        rest.filter(|snapshot| snapshot.lifecycle == Lifecycle::Released)
+        self.index.released_snapshots.range((start, Bound::Unbounded)).filter_map(|id| self.snapshots.get(id))
     }
 
     /// The snapshots whose data is on this node, by id.

@@ -6,10 +6,9 @@
 use super::Data;
 use crate::ids::{Bytes, NodeName, VolumeId};
 use crate::nodes::Placement;
-use crate::tables::{edit, rename_key};
+use crate::tables::rename_key;
 use basalt_desired::SpaceReport;
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 /// Space of one volume or snapshot in one pool. May lag by a few seconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,8 +58,7 @@ impl Data {
 
     /// Returns the ids of the measured volumes and snapshots after `after`, in ascending order.
     pub(crate) fn measured_ids(&self, after: Option<VolumeId>) -> impl Iterator<Item = VolumeId> {
-        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.space.range((start, Bound::Unbounded)).map(|(id, _)| *id)
+        self.space.after(after.as_ref()).map(|(id, _)| *id)
     }
 
     /// Returns the last measurement of a node's replica.
@@ -104,12 +102,12 @@ impl Data {
     }
 
     pub(crate) fn record_space(&mut self, id: VolumeId, node: &NodeName, report: SpaceReport) {
-        self.space.entry(id).or_default().insert(node.clone(), report);
+        self.space.edit(&id, |reports| reports.insert(node.clone(), report));
     }
 
     /// Forgets the measurement of a replica that is removed.
     pub(crate) fn forget_space(&mut self, id: VolumeId, node: &NodeName) {
-        edit(&mut self.space, &id, |reports| reports.remove(node));
+        self.space.edit(&id, |reports| reports.remove(node));
     }
 
     /// Hands the measurements of a renamed node over.

@@ -13,16 +13,15 @@ use crate::data::{Dataset, ReplicaSet, Volume, VolumeSpec};
 use crate::ids::{Bytes, NodeName, PoolName, Revision, RunningTime, Timestamp, VolumeId, VolumeName};
 use crate::nodes::{Placement, Tombstone};
 use crate::refusal_kind::RefusalKind;
-use crate::tables::edit;
+use crate::tables::{Table, edit};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
 /// Trash of the cluster, with the clock that it ages by.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trash {
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    entries: BTreeMap<VolumeId, Trashed>,
+    #[serde(default, skip_serializing_if = "Table::is_empty")]
+    entries: Table<VolumeId, Trashed>,
     /// Running time that was committed so far.
     #[serde(default, skip_serializing_if = "is_zero")]
     clock: RunningTime,
@@ -209,14 +208,13 @@ impl Trash {
     }
 
     /// Entries by id, those that are being purged included.
-    pub fn entries(&self) -> &BTreeMap<VolumeId, Trashed> {
+    pub fn entries(&self) -> &Table<VolumeId, Trashed> {
         &self.entries
     }
 
     /// The entries after `after`, by id.
     pub fn after(&self, after: Option<VolumeId>) -> impl Iterator<Item = &Trashed> {
-        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.entries.range((start, Bound::Unbounded)).map(|(_, entry)| entry)
+        self.entries.after(after.as_ref()).map(|(_, entry)| entry)
     }
 
     /// Entries of a node, by id.

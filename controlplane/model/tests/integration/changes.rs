@@ -17,16 +17,16 @@ pub(crate) fn check(before: &State, after: &State, outcome: &Outcome) {
         BTreeMap::from_iter(state.trash().entries().iter().map(|(id, entry)| (*id, timeless(entry))))
     });
     expected.extend(differing(&old, &new).map(|id| Change::Trash(*id)));
-    expected.extend(differing(before.volumes(), after.volumes()).map(|id| match after.volumes().get(id) {
+    let [old, new] = [before, after].map(|state| state.volumes().to_map());
+    expected.extend(differing(&old, &new).map(|id| match after.volumes().get(id) {
         Some(_) => Change::Volume(*id),
         None => Change::VolumeRemoved(*id, before.volumes()[id].name.clone()),
     }));
-    expected.extend(differing(before.snapshots(), after.snapshots()).map(
-        |id| match after.snapshots().get(id) {
-            Some(_) => Change::Snapshot(*id),
-            None => Change::SnapshotRemoved(*id, before.snapshots()[id].name.clone()),
-        },
-    ));
+    let [old, new] = [before, after].map(|state| state.snapshots().to_map());
+    expected.extend(differing(&old, &new).map(|id| match after.snapshots().get(id) {
+        Some(_) => Change::Snapshot(*id),
+        None => Change::SnapshotRemoved(*id, before.snapshots()[id].name.clone()),
+    }));
     let [old, new] = [before, after].map(|state| {
         let view = state.balance();
         (

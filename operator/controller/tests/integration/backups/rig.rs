@@ -162,7 +162,7 @@ impl Rig {
         self.list::<Volume>("Volume").iter().for_each(|volume| self.reconcile(volume));
         let state = self.control.state();
         let (targets, backups) = (self.list::<BackupTarget>("BackupTarget"), self.list::<Backup>("Backup"));
-        let (objects, mut snapshots) = (self.list("Volume"), state.snapshots().clone());
+        let (objects, mut snapshots) = (self.list("Volume"), state.snapshots().to_map());
         for (id, snapshot) in &mut snapshots {
             snapshot.epoch.incarnation += self.restores;
             if let Some(state) = &self.snapshot_state {
@@ -176,7 +176,7 @@ impl Rig {
             targets: &targets,
             backups: &backups,
             objects: &objects,
-            records: Records { nodes, volumes: state.volumes(), snapshots: &snapshots },
+            records: Records { nodes, volumes: &state.volumes().to_map(), snapshots: &snapshots },
             level: state.level(),
             now: self.now,
             uptime: self.uptime,

@@ -86,8 +86,8 @@ impl World {
             (*planner, *waiting) = Default::default();
         }
         let state = &self.state;
-        let records =
-            Records { nodes: state.nodes(), volumes: state.volumes(), snapshots: state.snapshots() };
+        let (recorded, snapshots) = (state.volumes().to_map(), state.snapshots().to_map());
+        let records = Records { nodes: state.nodes(), volumes: &recorded, snapshots: &snapshots };
         let view = View { targets, backups, objects: &volumes, records, level: state.level(), now, uptime };
         let actions = planner.plan(view);
         let has_acted = !actions.is_empty();
