@@ -25,7 +25,9 @@ mod requests;
 mod running_time;
 mod scheduling;
 mod sessions;
+mod snapshots;
 
 pub use api::*;
 pub use member::Member;
 pub use recover::{EmptyMember, Inspected, Recovered, inspect, recover};
+pub use snapshots::SnapshotJob;

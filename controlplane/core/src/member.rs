@@ -26,7 +26,8 @@ const TICKS_MAX: u32 = 3;
 const CATCH_UP_EVENTS_MAX: usize = 512;
 
 /// One control-plane member. Call its inputs in any order, then [`Member::take_outputs`]: everything that
-/// came in since the last call is made durable with one disk sync before anything goes out.
+/// came in since the last call is made durable with one disk sync before anything goes out. Then call
+/// [`Member::begin_snapshot`], or the log grows without bound.
 #[derive(Debug)]
 pub struct Member<D: Disk> {
     pub(crate) config: Config,
@@ -64,7 +65,7 @@ pub struct Member<D: Disk> {
     ready_term: Option<u64>,
     /// Feature level of the last snapshot. A raise ends with a snapshot, so that no entry of the former level
     /// is replayed again.
-    snapshot_level: FeatureLevel,
+    pub(crate) snapshot_level: FeatureLevel,
     last_tick: Instant,
     last_status: Option<Status>,
 }
@@ -184,11 +185,6 @@ impl<D: Disk> Member<D> {
             if !busy && !answered && self.pending_reads.fresh.is_empty() && !self.group.has_work() {
                 break;
             }
-        }
-        if self.group.wants_snapshot() || self.state.level() > self.snapshot_level {
-            let data = self.state.encode()?;
-            self.group.save_snapshot(data)?;
-            self.snapshot_level = self.state.level();
         }
         let status = self.status();
         if self.last_status.as_ref().is_none_or(|last| differs(last, &status)) {

@@ -3,7 +3,7 @@
 use crate::convert::{entry_from_raft, membership_from_raft, message_from_raft, message_to_raft};
 use crate::disk::Disk;
 use crate::error::LogError;
-use crate::log::{Log, Snapshot};
+use crate::log::{Log, PendingSnapshot, Snapshot, WrittenSnapshot};
 use crate::membership::MembershipChange;
 use crate::message::{Membership, PeerBody, RaftMessage, SnapshotAck, SnapshotChunk};
 use crate::transfer::{self, Arrival, Assembly, Outcome, Sender};
@@ -28,9 +28,9 @@ pub struct GroupConfig {
     pub heartbeat_ticks: u32,
     /// Size of one chunk of a snapshot transfer.
     pub chunk_bytes: usize,
-    /// Entries after which a snapshot is wanted.
+    /// Entries after which a snapshot is wanted, unless the last one is larger than `snapshot_bytes`.
     pub snapshot_entries: u64,
-    /// Bytes of entries after which a snapshot is wanted.
+    /// Bytes of entries after which a snapshot is wanted; the size of the last one, if that is larger.
     pub snapshot_bytes: u64,
 }
 
@@ -133,7 +133,10 @@ pub struct Group<D: Disk> {
     timeout: (u64, usize),
     /// The last index that was handed out to be applied, and its term.
     applied: (u64, u64),
+    /// Index of the newest snapshot that was begun or installed.
     last_snapshot: u64,
+    /// True while a snapshot is in progress.
+    is_saving: bool,
     senders: BTreeMap<u64, Sender>,
     assembly: Option<Assembly>,
     /// Completely received snapshots, held until the end of the next round in case the library installs one.
@@ -172,6 +175,7 @@ impl<D: Disk> Group<D> {
             timeout: (u64::MAX, election),
             applied,
             last_snapshot: applied.0,
+            is_saving: false,
             senders: BTreeMap::new(),
             assembly: None,
             arrived: BTreeMap::new(),
@@ -471,27 +475,37 @@ impl<D: Disk> Group<D> {
         }
     }
 
-    /// Returns true when the state should be saved with [`Group::save_snapshot`].
+    /// Returns true when the state should be saved with [`Group::begin_snapshot`].
     pub fn wants_snapshot(&self) -> bool {
         let log = self.node.store();
         if self.applied.0 <= self.last_snapshot {
             return false;
         }
+        let size = log.snapshot().map_or(0, |snapshot| snapshot.data.len() as u64);
+        let is_small = size <= self.config.snapshot_bytes;
         log.snapshot_wanted()
-            || self.applied.0 - self.last_snapshot >= self.config.snapshot_entries
-            || log.bytes_since_snapshot() >= self.config.snapshot_bytes
+            || (is_small && self.applied.0 - self.last_snapshot >= self.config.snapshot_entries)
+            || log.bytes_since_snapshot() >= self.config.snapshot_bytes.max(size)
     }
 
-    /// Saves a snapshot of the applied state, and compacts the log.
-    pub fn save_snapshot(&mut self, data: Vec<u8>) -> Result<(), LogError> {
-        mark!("snapshot-taken");
+    /// Begins a snapshot of the applied state; returns `None` while another one is in progress.
+    pub fn begin_snapshot(&mut self) -> Result<Option<PendingSnapshot<D::File>>, LogError> {
+        if std::mem::replace(&mut self.is_saving, true) {
+            return Ok(None);
+        }
         let (mut index, term) = self.applied;
         if planted!("snapshot-index-too-high") {
             index += 1;
         }
-        self.node.mut_store().store_snapshot(index, term, data)?;
         self.last_snapshot = index;
-        Ok(())
+        self.node.mut_store().begin_snapshot(index, term).map(Some)
+    }
+
+    /// Adopts the snapshot in progress and compacts the log, unless a newer snapshot was installed meanwhile.
+    pub fn finish_snapshot(&mut self, written: WrittenSnapshot) -> Result<(), LogError> {
+        mark!("snapshot-taken");
+        self.is_saving = false;
+        self.node.mut_store().finish_snapshot(written)
     }
 
     /// Status of the member.

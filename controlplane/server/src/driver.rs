@@ -22,7 +22,7 @@ use basalt_core::{
     Status, ToNode,
 };
 use basalt_model::{MemberId, Node, NodeName, Receipt, Snapshot, State, Timestamp, Volume};
-use basalt_raft::{DirectoryDisk, PeerBody, PeerMessage};
+use basalt_raft::{DirectoryDisk, DiskError, PeerBody, PeerMessage, WrittenSnapshot};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use crate::{
@@ -177,6 +177,8 @@ struct DriverState {
     events: broadcast::Sender<EventBatch>,
     addresses: Arc<ArcSwap<AddressBook>>,
     sources: Sources,
+    /// Thread that writes the raft snapshot in progress.
+    snapshot_writer: Option<thread::JoinHandle<Result<WrittenSnapshot, Fatal>>>,
     next_reply: u64,
     waiting: BTreeMap<ReplyTo, (About, oneshot::Sender<Answer>)>,
     sessions: BTreeMap<SessionId, mpsc::Sender<ToNode>>,
@@ -216,6 +218,7 @@ pub(crate) fn start(
         events,
         addresses,
         sources,
+        snapshot_writer: None,
         next_reply: 0,
         waiting: BTreeMap::new(),
         sessions: BTreeMap::new(),
@@ -252,11 +255,26 @@ impl DriverState {
             }
             let outputs = self.member.take_outputs()?;
             self.deliver(outputs);
+            self.advance_snapshot()?;
             self.peers.heartbeats.set_busy(false);
             if taken > 0 {
                 metrics::histogram!("basalt_control_turn_seconds").record(began.elapsed());
             }
         }
+    }
+
+    /// Finishes the raft snapshot that has been written, and begins the next one if it is due.
+    fn advance_snapshot(&mut self) -> Result<(), Fatal> {
+        if let Some(writer) = self.snapshot_writer.take_if(|writer| writer.is_finished()) {
+            let written = writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            self.member.finish_snapshot(written)?;
+        }
+        if let Some(job) = self.member.begin_snapshot()? {
+            let writer = thread::Builder::new().name("snapshot".to_owned()).spawn(move || job.run());
+            let failed = |source| DiskError::new("start a thread for", "the snapshot", source);
+            self.snapshot_writer = Some(writer.map_err(failed)?);
+        }
+        Ok(())
     }
 
     fn take(&mut self, input: Input) {

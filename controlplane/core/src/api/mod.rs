@@ -96,9 +96,9 @@ pub struct Limits {
     pub history: usize,
     /// Sessions with daemons.
     pub sessions: usize,
-    /// Log entries after which a snapshot is taken.
+    /// Log entries after which a snapshot is taken, unless the last one is larger than `snapshot_bytes`.
     pub snapshot_entries: u64,
-    /// Log bytes after which a snapshot is taken.
+    /// Log bytes after which a snapshot is taken; the size of the last one, if that is larger.
     pub snapshot_bytes: u64,
     /// The size at which a new log file is begun.
     pub segment_bytes: u64,

@@ -8,6 +8,7 @@ mod floor;
 mod measurements;
 mod replay;
 mod reservations;
+mod snapshots;
 mod sockets;
 mod trash;
 mod world;

@@ -10,6 +10,10 @@ pub use memory::{MemoryDisk, MemoryFile};
 
 use std::io;
 
+/// Bytes of a large file after which it is synced. A sync of the log may have to wait for the unsynced data
+/// of other files.
+const UNSYNCED_BYTES: usize = 8 << 20;
+
 /// Failed operation on a file.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {operation} {file}: {source}{remedy}", remedy = remedy(source))]
@@ -87,17 +91,42 @@ pub(crate) fn read_all<D: Disk>(disk: &mut D, name: &str) -> Result<Vec<u8>, Dis
 
 /// Writes a whole file so that after a crash either the old or the new content is there.
 pub(crate) fn replace<D: Disk>(disk: &mut D, name: &str, parts: &[&[u8]]) -> Result<(), DiskError> {
-    let temporary = format!("{name}.tmp");
+    let mut file = create_temporary(disk, name)?;
+    write_whole(&mut file, parts)?;
+    publish(disk, name)
+}
+
+/// Name under which a file is written until it is whole.
+pub(crate) fn temporary_name(name: &str) -> String {
+    format!("{name}.tmp")
+}
+
+/// Creates the empty temporary file of `name`.
+pub(crate) fn create_temporary<D: Disk>(disk: &mut D, name: &str) -> Result<D::File, DiskError> {
+    let temporary = temporary_name(name);
     if disk.list()?.contains(&temporary) {
         disk.remove(&temporary)?;
     }
-    let mut file = disk.create(&temporary)?;
+    disk.create(&temporary)
+}
+
+/// Writes the content of an empty file, and syncs it.
+pub(crate) fn write_whole<F: DiskFile>(file: &mut F, parts: &[&[u8]]) -> Result<(), DiskError> {
     let mut offset = 0;
-    for part in parts.iter().filter(|part| !part.is_empty()) {
-        file.write_at(offset, part)?;
-        offset += part.len() as u64;
+    let mut synced = 0;
+    for chunk in parts.iter().flat_map(|part| part.chunks(UNSYNCED_BYTES)) {
+        if offset - synced >= UNSYNCED_BYTES as u64 {
+            file.sync()?;
+            synced = offset;
+        }
+        file.write_at(offset, chunk)?;
+        offset += chunk.len() as u64;
     }
-    file.sync()?;
-    disk.rename(&temporary, name)?;
+    file.sync()
+}
+
+/// Gives the temporary file of `name`, which must be synced, that name durably.
+pub(crate) fn publish<D: Disk>(disk: &mut D, name: &str) -> Result<(), DiskError> {
+    disk.rename(&temporary_name(name), name)?;
     disk.sync_directory()
 }

@@ -10,7 +10,7 @@ mod tests;
 
 pub use identity::Identity;
 pub(crate) use record::crc;
-pub use snapshot::Snapshot;
+pub use snapshot::{PendingSnapshot, Snapshot, WrittenSnapshot};
 
 use crate::convert::{entry_from_raft, membership_from_raft, membership_to_raft};
 use crate::disk::{Disk, DiskFile};
@@ -63,7 +63,7 @@ pub struct Log<D: Disk> {
     before: (u64, u64),
     entries: VecDeque<Entry>,
     snapshot: Option<Snapshot>,
-    /// Bytes of entries since the last snapshot.
+    /// Bytes of entries since the last snapshot was begun.
     bytes_since_snapshot: u64,
     /// Set when a peer needs a snapshot that is newer than the newest.
     wanted: Cell<bool>,
@@ -158,7 +158,7 @@ impl<D: Disk> Log<D> {
                 mark!("log-suffix-replaced");
             }
             self.entries.truncate(keep);
-            self.bytes_since_snapshot += entry.data.len() as u64 + 64;
+            self.bytes_since_snapshot += entry_bytes(&entry.data);
             self.pending.push(Record::Entry(entry_from_raft(&entry)));
             self.entries.push_back(entry);
         }
@@ -216,7 +216,7 @@ impl<D: Disk> Log<D> {
         self.wanted.get()
     }
 
-    /// Bytes of entries since the newest snapshot.
+    /// Bytes of entries since the last snapshot was begun.
     pub(crate) fn bytes_since_snapshot(&self) -> u64 {
         self.bytes_since_snapshot
     }
@@ -265,15 +265,27 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Stores a snapshot of the state at `index`, which must be applied, and compacts the log up to the
-    /// previous snapshot.
-    pub(crate) fn store_snapshot(&mut self, index: u64, term: u64, data: Vec<u8>) -> Result<(), LogError> {
+    /// Begins a snapshot of the state at `index`, which must be the last applied entry.
+    pub(crate) fn begin_snapshot(
+        &mut self,
+        index: u64,
+        term: u64,
+    ) -> Result<PendingSnapshot<D::File>, LogError> {
         let membership = membership_from_raft(&self.membership);
-        let snapshot = Snapshot { index, term, membership, data: Arc::new(data) };
-        snapshot::store(&mut self.disk, &snapshot)?;
-        let covered = self.snapshot.as_ref().map_or(0, |older| older.index);
-        self.snapshot = Some(snapshot);
         self.bytes_since_snapshot = 0;
+        snapshot::begin(&mut self.disk, Snapshot { index, term, membership, data: Arc::default() })
+    }
+
+    /// Makes a written snapshot the newest, and compacts the log up to the previous snapshot. Discards it
+    /// instead if a newer snapshot was installed since it was begun.
+    pub(crate) fn finish_snapshot(&mut self, written: WrittenSnapshot) -> Result<(), LogError> {
+        let covered = self.snapshot.as_ref().map_or(0, |older| older.index);
+        if written.0.index <= covered {
+            mark!("snapshot-superseded");
+            return snapshot::discard(&mut self.disk, &written);
+        }
+        snapshot::adopt(&mut self.disk, &written)?;
+        self.snapshot = Some(written.0);
         self.wanted.set(false);
         self.compact(covered)
     }
@@ -299,6 +311,11 @@ impl<D: Disk> Log<D> {
     pub fn last(&self) -> (u64, u64) {
         self.entries.back().map_or(self.before, |entry| (entry.index, entry.term))
     }
+}
+
+/// Approximate size in the log of an entry with this data.
+fn entry_bytes(data: &[u8]) -> u64 {
+    data.len() as u64 + 64
 }
 
 fn segment_name(sequence: u64) -> String {

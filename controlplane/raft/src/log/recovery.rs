@@ -3,7 +3,7 @@
 use super::identity::{self, Identity};
 use super::record::{self, HardState, Header, Record, SEGMENT_HEADER};
 use super::snapshot::{self, Snapshot};
-use super::{Log, LogConfig, Segment, Writer, create_segment, segment_name};
+use super::{Log, LogConfig, Segment, Writer, create_segment, entry_bytes, segment_name};
 use crate::convert::{entry_to_raft, membership_to_raft};
 use crate::disk::{Disk, DiskFile, read_all};
 use crate::error::LogError;
@@ -72,6 +72,7 @@ impl<D: Disk> Log<D> {
         if segments.is_empty() {
             segments.push(Segment { sequence: writer.sequence, last_index: 0 });
         }
+        let bytes_since_snapshot = replay_bytes(&replay.entries, snapshot.as_ref());
         Ok(Self {
             disk,
             identity,
@@ -86,10 +87,16 @@ impl<D: Disk> Log<D> {
             before,
             entries: replay.entries.into_iter().map(entry_to_raft).collect(),
             snapshot,
-            bytes_since_snapshot: 0,
+            bytes_since_snapshot,
             wanted: Cell::new(false),
         })
     }
+}
+
+/// Returns the size of the entries that follow the snapshot.
+fn replay_bytes(entries: &[LogEntry], snapshot: Option<&Snapshot>) -> u64 {
+    let covered = snapshot.map_or(0, |snapshot| snapshot.index);
+    entries.iter().filter(|entry| entry.index > covered).map(|entry| entry_bytes(&entry.data)).sum()
 }
 
 /// Removes the temporary files of interrupted atomic replacements.

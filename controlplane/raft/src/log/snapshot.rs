@@ -2,7 +2,9 @@
 
 use super::identity::bad_document;
 use super::record::{Reader, seal_head, unseal};
-use crate::disk::{Disk, read_all, replace};
+use crate::disk::{
+    Disk, DiskFile, create_temporary, publish, read_all, replace, temporary_name, write_whole,
+};
 use crate::error::LogError;
 use crate::message::Membership;
 use std::sync::Arc;
@@ -56,6 +58,27 @@ impl Snapshot {
     }
 }
 
+/// Snapshot whose index, term and membership are fixed, and whose state has yet to be written.
+#[derive(Debug)]
+pub struct PendingSnapshot<F> {
+    /// The snapshot, without its data.
+    snapshot: Snapshot,
+    file: F,
+}
+
+/// Snapshot whose temporary file is whole and synced.
+#[derive(Debug)]
+pub struct WrittenSnapshot(pub(super) Snapshot);
+
+impl<F: DiskFile> PendingSnapshot<F> {
+    /// Writes and syncs the encoded state. It touches only its own file, so any thread may call it.
+    pub fn write(mut self, data: Vec<u8>) -> Result<WrittenSnapshot, LogError> {
+        self.snapshot.data = Arc::new(data);
+        write_whole(&mut self.file, &[&self.snapshot.head()?, &self.snapshot.data])?;
+        Ok(WrittenSnapshot(self.snapshot))
+    }
+}
+
 /// The names of all snapshots, oldest first.
 fn names<D: Disk>(disk: &D) -> Result<Vec<String>, LogError> {
     let is_snapshot = |name: &String| name.starts_with(PREFIX) && !name.ends_with(".tmp");
@@ -82,6 +105,27 @@ pub(crate) fn load<D: Disk>(
 /// Writes a snapshot durably, then removes those that are not kept.
 pub(crate) fn store<D: Disk>(disk: &mut D, snapshot: &Snapshot) -> Result<(), LogError> {
     replace(disk, &snapshot.file(), &[&snapshot.head()?, &snapshot.data])?;
+    remove_old(disk)
+}
+
+/// Creates the temporary file of a snapshot that has no data yet.
+pub(super) fn begin<D: Disk>(disk: &mut D, snapshot: Snapshot) -> Result<PendingSnapshot<D::File>, LogError> {
+    let file = create_temporary(disk, &snapshot.file())?;
+    Ok(PendingSnapshot { snapshot, file })
+}
+
+/// Makes a written snapshot the newest, durably, then removes those that are not kept.
+pub(super) fn adopt<D: Disk>(disk: &mut D, written: &WrittenSnapshot) -> Result<(), LogError> {
+    publish(disk, &written.0.file())?;
+    remove_old(disk)
+}
+
+/// Removes the temporary file of a snapshot that is not needed any more.
+pub(super) fn discard<D: Disk>(disk: &mut D, written: &WrittenSnapshot) -> Result<(), LogError> {
+    Ok(disk.remove(&temporary_name(&written.0.file()))?)
+}
+
+fn remove_old<D: Disk>(disk: &mut D) -> Result<(), LogError> {
     let names = names(disk)?;
     for name in names.iter().rev().skip(KEPT) {
         disk.remove(name)?;

@@ -23,6 +23,12 @@ fn hard(term: u64, vote: u64, commit: u64) -> eraftpb::HardState {
     eraftpb::HardState { term, vote, commit, ..eraftpb::HardState::default() }
 }
 
+fn store_snapshot<D: Disk>(log: &mut Log<D>, index: u64, data: Vec<u8>) {
+    let term = log.term(index).unwrap();
+    let written = log.begin_snapshot(index, term).unwrap().write(data).unwrap();
+    log.finish_snapshot(written).unwrap();
+}
+
 /// Content of a log: terms by index, and the hard state.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Model {
@@ -87,7 +93,7 @@ fn take_step(disk: &MemoryDisk, log: &mut Log<MemoryDisk>, model: &mut Model, st
         }
         Step::Snapshot => {
             if log.snapshot().is_some_and(|snapshot| snapshot.index < model.commit) {
-                log.store_snapshot(model.commit, log.term(model.commit).unwrap(), vec![7; 100]).unwrap();
+                store_snapshot(log, model.commit, vec![7; 100]);
                 model.terms = model.terms.split_off(&log.first_index().unwrap());
             }
         }
@@ -217,7 +223,7 @@ fn a_damaged_snapshot_falls_back_to_the_older_one() {
     for index in 2..30 {
         log.persist(vec![entry(index, 1, 150)], Some(&hard(1, 1, index)), true).unwrap();
         if index % 10 == 0 {
-            log.store_snapshot(index, 1, vec![b's'; 10]).unwrap();
+            store_snapshot(&mut log, index, vec![b's'; 10]);
         }
     }
     let newest = disk.list().unwrap().into_iter().rfind(|name| name.starts_with("snapshot-")).unwrap();
@@ -271,11 +277,12 @@ fn the_operating_systems_files_do_the_same() {
     for index in 2..12 {
         log.persist(vec![entry(index, 1, 150)], Some(&hard(1, 1, index)), true).unwrap();
     }
-    log.store_snapshot(8, 1, vec![2]).unwrap();
+    store_snapshot(&mut log, 8, vec![2]);
     assert!(crate::disk::DirectoryDisk::open(folder.path()).is_err(), "a second user of the directory");
     drop(log);
     let log = open().unwrap();
     assert_eq!((log.snapshot().unwrap().index, log.last_index().unwrap()), (8, 11));
+    assert_eq!(log.bytes_since_snapshot(), 3 * entry_bytes(&[0; 150]));
 }
 
 #[test]

@@ -2,12 +2,13 @@
 
 use crate::control::fuse::{Fuse, FusedDisk};
 use crate::control::world::Caller;
-use basalt_clock::Instant;
-use basalt_core::{Config, Fatal, Member, NodeMessage, Now, ReplyTo, SessionId};
+use basalt_clock::{Instant, Random, SeededRandom};
+use basalt_core::{Config, Fatal, Member, NodeMessage, Now, Outputs, ReplyTo, SessionId, SnapshotJob};
 use basalt_model::{MemberId, Timestamp};
-use basalt_raft::MemoryDisk;
+use basalt_raft::{Disk, MemoryDisk, WrittenSnapshot};
 use basalt_reactor::sim::DriftingClock;
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 /// Number of a run of one process, which identifies events that were meant for an earlier run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,9 +53,44 @@ pub struct Running {
     /// The daemon at the other end of each session, by its number.
     pub sessions: BTreeMap<SessionId, usize>,
     replies: u64,
+    /// Raft snapshot in progress, with the time of its next stage. A crash drops it.
+    snapshot: Option<(Instant, SnapshotStage)>,
+}
+
+/// Stage of a raft snapshot, which a real member writes on another thread.
+#[derive(Debug)]
+enum SnapshotStage {
+    Begun(Box<SnapshotJob<<FusedDisk as Disk>::File>>),
+    Written(WrittenSnapshot),
+}
+
+/// Returns the duration of a stage of a snapshot. Some stages outlast an election, or the installation of
+/// the leader's snapshot.
+fn stage_duration(random: &mut SeededRandom) -> Duration {
+    let millis_max = if random.chance(1, 8) { 3_000 } else { 30 };
+    Duration::from_millis(random.below(millis_max))
 }
 
 impl Running {
+    /// Does one turn of the member, and advances its raft snapshot as the server's driver does.
+    ///
+    /// # Errors
+    /// The member's error, which ends the process.
+    pub fn work(&mut self, world: Instant, random: &mut SeededRandom) -> Result<Outputs, Fatal> {
+        let outputs = self.member.take_outputs()?;
+        match self.snapshot.take_if(|(due, _)| *due <= world) {
+            Some((_, SnapshotStage::Begun(job))) => {
+                self.snapshot = Some((world + stage_duration(random), SnapshotStage::Written(job.run()?)));
+            }
+            Some((_, SnapshotStage::Written(written))) => self.member.finish_snapshot(written)?,
+            None => {}
+        }
+        if let Some(job) = self.member.begin_snapshot()? {
+            self.snapshot = Some((world + stage_duration(random), SnapshotStage::Begun(Box::new(job))));
+        }
+        Ok(outputs)
+    }
+
     /// A new number for a reply to `caller`.
     pub fn expect_reply(&mut self, caller: Caller, attempt: u64) -> ReplyTo {
         self.replies += 1;
@@ -104,6 +140,7 @@ impl Process {
             callers: BTreeMap::new(),
             sessions: BTreeMap::new(),
             replies: 0,
+            snapshot: None,
         });
         Ok(())
     }

@@ -245,7 +245,7 @@ impl World {
         }
         running.work_due = false;
         running.member.tick(now);
-        let result = running.member.take_outputs();
+        let result = running.work(world, &mut self.random);
         if running.fuse.is_blown() {
             event!("member {member} dies at disk operation {}", running.fuse.operations());
             self.tally.fault("death in a disk operation", 1);

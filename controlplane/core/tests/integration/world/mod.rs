@@ -44,6 +44,8 @@ pub struct World {
     pub drop_per_mille: u64,
     /// Members that nobody reaches.
     pub cut_off: BTreeSet<u64>,
+    /// Members whose raft snapshots the test takes by hand.
+    pub slow_snapshots: BTreeSet<u64>,
     pub replies: BTreeMap<ReplyTo, Reply>,
     pub next_reply: u64,
     pub to_nodes: Vec<(u64, SessionId, ToNode)>,
@@ -64,6 +66,7 @@ impl World {
             sent: 0,
             drop_per_mille: 0,
             cut_off: BTreeSet::new(),
+            slow_snapshots: BTreeSet::new(),
             replies: BTreeMap::new(),
             next_reply: 0,
             to_nodes: Vec::new(),
@@ -143,6 +146,11 @@ impl World {
             let member = self.members.get_mut(&id).unwrap();
             member.tick(now);
             let outputs = member.take_outputs().unwrap_or_else(|error| panic!("member {id}: {error}"));
+            if !self.slow_snapshots.contains(&id)
+                && let Some(job) = member.begin_snapshot().unwrap()
+            {
+                member.finish_snapshot(job.run().unwrap()).unwrap();
+            }
             self.take(id, outputs);
         }
     }

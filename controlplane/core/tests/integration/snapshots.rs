@@ -1,0 +1,96 @@
+//! Raft snapshots that are written while the member goes on.
+
+use crate::world::*;
+use basalt_core::SnapshotJob;
+use basalt_model::State;
+use basalt_raft::disk::MemoryFile;
+use basalt_raft::{CrashStyle, Disk};
+
+fn add_nodes(world: &mut World, prefix: &str, count: usize) {
+    for n in 0..count {
+        let name = format!("{prefix}{n}");
+        world.mutate(&name, put_node(&name)).unwrap();
+    }
+}
+
+/// Makes a snapshot due on a member, and begins it. Returns the job with its index.
+fn begin(world: &mut World, id: u64, voters: usize) -> (SnapshotJob<MemoryFile>, u64) {
+    world.wait_settled(voters);
+    world.slow_snapshots.insert(id);
+    add_nodes(world, "before", 50);
+    world.wait_settled(voters);
+    let member = world.members.get_mut(&id).unwrap();
+    (member.begin_snapshot().unwrap().unwrap(), member.status().applied)
+}
+
+fn restart(world: &mut World, id: u64, style: CrashStyle) {
+    world.crash(id, style);
+    world.start(id).unwrap();
+}
+
+#[test]
+fn a_snapshot_holds_the_state_of_its_beginning() {
+    let mut world = World::new(1, 1);
+    let (job, index) = begin(&mut world, 1, 1);
+    let view: State = world.members[&1].state().clone();
+    add_nodes(&mut world, "after", 50);
+    let member = world.members.get_mut(&1).unwrap();
+    assert!(member.begin_snapshot().unwrap().is_none(), "one snapshot at a time");
+    let written = job.run().unwrap();
+    assert!(member.status().snapshot < index);
+    member.finish_snapshot(written).unwrap();
+    restart(&mut world, 1, CrashStyle::LoseAll);
+    assert_eq!((world.members[&1].status().snapshot, world.members[&1].state()), (index, &view));
+    world.run_until("the replay", |world| world.members[&1].state().nodes().len() == 100);
+}
+
+#[test]
+fn a_crash_before_a_snapshot_is_finished_loses_nothing() {
+    for style in [CrashStyle::LoseAll, CrashStyle::KeepAll, CrashStyle::Tear { seed: 1 }] {
+        let mut world = World::new(2, 1);
+        let (job, index) = begin(&mut world, 1, 1);
+        add_nodes(&mut world, "after", 5);
+        job.run().unwrap();
+        restart(&mut world, 1, style);
+        assert!(world.members[&1].status().snapshot < index);
+        world.run_until("the replay", |world| world.members[&1].state().nodes().len() == 55);
+    }
+}
+
+#[test]
+fn a_snapshot_from_the_leader_supersedes_the_one_in_progress() {
+    let mut world = World::new(3, 3);
+    let (job, index) = begin(&mut world, 3, 3);
+    assert_ne!(world.leader(), Some(3));
+    world.cut_off.insert(3);
+    add_nodes(&mut world, "after", 150);
+    world.cut_off.clear();
+    world.wait_settled(3);
+    let member = world.members.get_mut(&3).unwrap();
+    let installed = member.status().snapshot;
+    assert!(installed > index);
+    member.finish_snapshot(job.run().unwrap()).unwrap();
+    assert_eq!(member.status().snapshot, installed);
+    assert!(!world.disks[&3].list().unwrap().iter().any(|name| name.ends_with(".tmp")));
+    restart(&mut world, 3, CrashStyle::LoseAll);
+    world.wait_settled(3);
+    assert_eq!(world.members[&3].state().nodes().len(), 200);
+}
+
+#[test]
+fn a_large_snapshot_is_due_when_the_log_has_grown_by_its_size() {
+    let snapshots_taken = |snapshot_bytes: u64| {
+        let mut world = World::new(4, 1);
+        world.configs.get_mut(&1).unwrap().limits.snapshot_bytes = snapshot_bytes;
+        restart(&mut world, 1, CrashStyle::KeepAll);
+        let mut indexes = std::collections::BTreeSet::new();
+        for n in 0..400 {
+            add_nodes(&mut world, &format!("n{n}-"), 1);
+            indexes.extend((n >= 100).then(|| world.members[&1].status().snapshot));
+        }
+        indexes.len() - 1
+    };
+    // A small state has a snapshot every 40 entries. With a bound of one byte, every state counts as large.
+    let (small, large) = (snapshots_taken(1 << 30), snapshots_taken(1));
+    assert!(small >= 7 && (1..=4).contains(&large), "{small} and {large} snapshots");
+}
