@@ -371,8 +371,10 @@ impl Trash {
     pub(crate) fn pass(&mut self, elapsed: RunningTime, since: Revision) -> Vec<VolumeId> {
         let elapsed = elapsed.min(Self::STEP_MAX);
         self.clock.0 = self.clock.0.saturating_add(elapsed.0);
-        for entry in self.entries.values_mut().filter(|entry| entry.deleted > since && entry.purge.is_none())
-        {
+        // Selected first, so that only these entries are copied while a view shares the table.
+        let newer = self.entries.values().filter(|entry| entry.deleted > since && entry.purge.is_none());
+        for id in Vec::from_iter(newer.map(Trashed::id)) {
+            let Some(entry) = self.entries.get_mut(&id) else { continue };
             self.due.remove(&(entry.due(), entry.id()));
             entry.since.0 = entry.since.0.saturating_add(elapsed.0);
             self.due.insert((entry.due(), entry.id()));
