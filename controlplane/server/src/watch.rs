@@ -1,8 +1,8 @@
 //! Watch streams: first a full list or the missed events, then live events.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use basalt_core::{ClientRequest, Event, EventKind, Page, Read, ReadResult, Reply, RequestError};
+use basalt_core::{ClientRequest, Event, EventKind, Read, ReadResult, Reply, RequestError};
 use basalt_model::{Node, Revision, Snapshot, State, Volume};
 use basalt_proto::api::{self, watch_response};
 use basalt_wire as wire;
@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use crate::{
-    driver::About,
+    driver::{About, EventBatch},
     edge::{self, Edge},
     errors,
 };
@@ -23,6 +23,9 @@ use crate::{
 const WATCHES_MAX: usize = 1_024;
 /// Messages that wait for a slow watcher, besides those that wait in the driver.
 const QUEUE_MAX: usize = 256;
+/// Most events that wait for the end of a watcher's list. At the limit the watcher lists again, which also
+/// frees its view of the state.
+const PINNED_EVENTS_MAX: usize = 65_536;
 /// Longest silence of a stream.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -108,6 +111,39 @@ impl Origin {
     }
 }
 
+/// Events that follow a view of the state. A list may outlast the member's history, so it keeps them itself.
+struct PinnedEvents<'a> {
+    live: &'a mut broadcast::Receiver<EventBatch>,
+    /// Revision of the view.
+    after: Revision,
+    queue: VecDeque<Event>,
+}
+
+impl PinnedEvents<'_> {
+    /// Runs `work`, and queues the events that arrive meanwhile.
+    async fn collect_during(&mut self, work: impl Future<Output = Result<(), End>>) -> Result<(), End> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            let turn = tokio::select! {
+                biased;
+                turn = self.live.recv() => turn,
+                done = &mut work => return done,
+            };
+            match turn {
+                Ok(turn) => self.keep(&turn)?,
+                Err(broadcast::error::RecvError::Lagged(_)) => return Err(End::Relist),
+                Err(broadcast::error::RecvError::Closed) => return Err(Watch::stopped()),
+            }
+        }
+    }
+
+    fn keep(&mut self, turn: &[Event]) -> Result<(), End> {
+        let after = self.after;
+        self.queue.extend(turn.iter().filter(|event| event.revision > after).cloned());
+        if self.queue.len() > PINNED_EVENTS_MAX { Err(End::Relist) } else { Ok(()) }
+    }
+}
+
 impl Watch {
     async fn run(&mut self) {
         loop {
@@ -136,7 +172,7 @@ impl Watch {
         let mut events = self.edge.driver.events();
         self.check_origin().await?;
         if self.seen == Revision(0) {
-            self.list().await?;
+            self.list(&mut events).await?;
         }
         self.catch_up().await?;
         self.read_origin().await?;
@@ -197,49 +233,39 @@ impl Watch {
         Ok(())
     }
 
-    /// Sends every object. `seen` becomes the revision of the first page, so changes made during the listing
-    /// are sent again as events.
-    async fn list(&mut self) -> Result<(), End> {
+    /// Sends every object of one view of the state, then the events that came meanwhile.
+    async fn list(&mut self, live: &mut broadcast::Receiver<EventBatch>) -> Result<(), End> {
         self.send(Revision(0), watch_response::Event::Reset(api::WatchReset {})).await?;
-        let mut first = None;
-        let mut after = None;
-        loop {
-            let (revision, result) = self.edge.read(Read::Nodes(Page { after, limit: 0 })).await?;
-            let ReadResult::Nodes { items, next } = result else { return Err(edge::mismatch().into()) };
-            first.get_or_insert(revision);
-            for node in items {
-                self.send(Revision(0), node_put(&node)).await?;
-            }
-            match next {
-                Some(next) => after = Some(next),
-                None => break,
-            }
+        // The view will cover all that the receiver holds, or has lost, by now.
+        *live = live.resubscribe();
+        let (revision, ReadResult::State(view)) = self.edge.read(Read::State).await? else {
+            return Err(edge::mismatch().into());
+        };
+        let mut pinned = PinnedEvents { live, after: revision, queue: VecDeque::new() };
+        pinned.collect_during(self.send_view(view)).await?;
+        self.seen = revision;
+        while let Some(event) = pinned.queue.pop_front() {
+            let revision = event.revision;
+            pinned.collect_during(self.send_event(event)).await?;
+            self.seen = revision;
         }
-        after = None;
-        loop {
-            let (_, result) = self.edge.read(Read::Volumes(Page { after, limit: 0 })).await?;
-            let ReadResult::Volumes { items, next } = result else { return Err(edge::mismatch().into()) };
-            for volume in items {
-                self.send(Revision(0), volume_put(&volume)).await?;
-            }
-            match next {
-                Some(next) => after = Some(next),
-                None => break,
-            }
+        Ok(())
+    }
+
+    /// Sends the objects of a view, in the order of the paged lists.
+    async fn send_view(&self, view: Arc<State>) -> Result<(), End> {
+        for node in view.nodes().values() {
+            self.send(Revision(0), node_put(node)).await?;
         }
-        after = None;
-        loop {
-            let (_, result) = self.edge.read(Read::Snapshots(Page { after, limit: 0 })).await?;
-            let ReadResult::Snapshots { items, next } = result else { return Err(edge::mismatch().into()) };
-            for snapshot in items {
-                self.send(Revision(0), snapshot_put(&snapshot)).await?;
-            }
-            match next {
-                Some(next) => after = Some(next),
-                None => break,
-            }
+        let volumes: Vec<&Volume> = view.named_volumes(None).chain(view.released_volumes(None)).collect();
+        for volume in volumes {
+            self.send(Revision(0), volume_put(volume)).await?;
         }
-        self.seen = first.unwrap_or_default();
+        let snapshots: Vec<&Snapshot> =
+            view.named_snapshots(None).chain(view.released_snapshots(None)).collect();
+        for snapshot in snapshots {
+            self.send(Revision(0), snapshot_put(snapshot)).await?;
+        }
         Ok(())
     }
 
@@ -314,4 +340,34 @@ fn snapshot_put(snapshot: &Snapshot) -> watch_response::Event {
 /// Returns the watch event for a volume.
 fn volume_put(volume: &Volume) -> watch_response::Event {
     watch_response::Event::VolumePut(wire::volume::encode(volume))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Pins the events after revision 1 while a list lasts for `turns` turns, with one event in each.
+    async fn pinned_during(turns: usize) -> Result<Vec<u64>, End> {
+        let (sender, mut live) = broadcast::channel::<EventBatch>(4);
+        let mut pinned = PinnedEvents { live: &mut live, after: Revision(1), queue: VecDeque::new() };
+        let list = async {
+            for revision in 1..=turns as u64 {
+                let event = Event { revision: Revision(revision), kind: EventKind::Cluster };
+                sender.send(vec![event].into()).unwrap();
+                while !sender.is_empty() {
+                    tokio::task::yield_now().await;
+                }
+            }
+            Ok(())
+        };
+        pinned.collect_during(list).await?;
+        Ok(pinned.queue.iter().map(|event| event.revision.0).collect())
+    }
+
+    #[tokio::test]
+    async fn a_slow_list_keeps_the_events_after_its_view_up_to_a_bound() {
+        let turns = PINNED_EVENTS_MAX + 1;
+        assert!(pinned_during(turns).await.is_ok_and(|pinned| pinned.into_iter().eq(2..=turns as u64)));
+        assert!(matches!(pinned_during(turns + 1).await, Err(End::Relist)));
+    }
 }
