@@ -87,8 +87,10 @@ impl State {
     }
 
     pub(crate) fn check_snapshot_limit(&self) -> Result<(), Refusal> {
-        let full = Refusal::LimitReached { what: Limited::Snapshots, limit: Self::MAX_SNAPSHOTS as u64 };
-        if self.snapshots().len() < Self::MAX_SNAPSHOTS { Ok(()) } else { Err(full) }
+        let is_raised = self.level >= FeatureLevel::MORE_SNAPSHOTS;
+        let limit = if is_raised { Self::MAX_SNAPSHOTS } else { Self::MAX_SNAPSHOTS_AT_LEVEL_20 };
+        let full = Refusal::LimitReached { what: Limited::Snapshots, limit: limit as u64 };
+        if self.snapshots().len() < limit { Ok(()) } else { Err(full) }
     }
 
     /// Checks a request, and returns its base. The volume's specification is checked too, so that a mistake
@@ -202,5 +204,27 @@ impl RecordedClaim {
             return Err(Refusal::OutOfRange { field: Field::ClaimRecord, rule: Rule::NotTooLong });
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data::Dataset;
+    use crate::ids::VolumeId;
+
+    #[test]
+    fn the_limit_of_snapshots_rises_with_the_level() {
+        let mut state = State::decode(include_bytes!("../tests/golden/state-16-checksums")).unwrap();
+        let mut snapshot = state.snapshots().values().next().unwrap().clone();
+        snapshot.replication = None;
+        for number in state.snapshots().len()..65_536 {
+            snapshot.id = VolumeId::from_random(number as u128);
+            state.data.insert(Dataset::Snapshot(Box::new(snapshot.clone())));
+        }
+        state.level = FeatureLevel::RELEASE_0_3;
+        assert!(state.check_snapshot_limit().is_err());
+        state.level = FeatureLevel::MORE_SNAPSHOTS;
+        assert!(state.check_snapshot_limit().is_ok());
     }
 }

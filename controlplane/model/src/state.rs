@@ -127,7 +127,9 @@ impl State {
     /// Maximum number of volumes, including those that are released or being deleted.
     pub const MAX_VOLUMES: usize = Data::VOLUMES_MAX;
     /// Maximum number of snapshots, including those that are released or being deleted.
-    pub const MAX_SNAPSHOTS: usize = 65_536;
+    pub const MAX_SNAPSHOTS: usize = 262_144;
+    /// Maximum number of snapshots below [`FeatureLevel::MORE_SNAPSHOTS`].
+    pub(crate) const MAX_SNAPSHOTS_AT_LEVEL_20: usize = 65_536;
     /// Maximum number of members ever listed at once.
     pub const MAX_MEMBERS: usize = 16;
 

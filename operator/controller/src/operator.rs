@@ -215,7 +215,7 @@ async fn lead(
                 records: &watch_cache,
                 caches: (&nodes, &volumes, &snapshots, &backups),
             };
-            tokio::join!(schedules.run(&volumes, &snapshots), Box::pin(problems.run()));
+            tokio::join!(schedules.run(&volumes, &snapshots, &*context.control), Box::pin(problems.run()));
         },
         Groups { kube, control, quiescer, store: &store, leadership, snapshots: &snapshots }.run(),
         Box::pin(Backups::new(operator, &context).run(&volumes, &watch_cache, &backups)),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_crds::{Backup, FIELD_MANAGER, GROUP, Schedule, Snapshot, Volume};
+use basalt_model::FeatureLevel;
 use basalt_plan::schedule::{ACTION_SECONDS_MAX, Action, Clocks, Observed, Plan, claims, needs_plan, plan};
 use basalt_plan::{Event, EventKind};
 use futures::future::join_all;
@@ -23,6 +24,7 @@ use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 use crate::backups::Listed;
+use crate::control_plane::ControlPlane;
 use crate::events::Recorder;
 use crate::leadership::{Leadership, LeadershipLost};
 use crate::{meters, pages};
@@ -43,6 +45,8 @@ pub struct Schedules {
     leadership: Leadership,
     /// Filled by the loop of the backups.
     pub(crate) backups: Listed,
+    /// Feature level of the cluster at the start of the pass.
+    level: Option<FeatureLevel>,
     /// By the UID of the schedule.
     progress: BTreeMap<Option<String>, Progress>,
 }
@@ -79,14 +83,21 @@ impl Schedules {
             kube,
             leadership,
             backups: Listed::default(),
+            level: None,
             progress: BTreeMap::new(),
         }
     }
 
     /// Runs until the future is dropped. The caches must be complete.
-    pub(crate) async fn run(mut self, volumes: &Cache<Volume>, snapshots: &Cache<Snapshot>) {
+    pub(crate) async fn run(
+        mut self,
+        volumes: &Cache<Volume>,
+        snapshots: &Cache<Snapshot>,
+        control: &impl ControlPlane,
+    ) {
         let mut was_absent = false;
         loop {
+            self.level = Some(control.level());
             let outcome = self.pass(&|| (volumes.state(), snapshots.state()), Timestamp::now()).await;
             let is_absent = matches!(&outcome, Err(RequestError::Apiserver(kube::Error::Api(status))) if matches!(status.code, 403 | 404));
             match outcome {
@@ -154,6 +165,7 @@ impl Schedules {
             backups: self.backups.get().map(|cache| by_name(cache.state())),
             claims: claims(&persistent, &bound),
             imported,
+            level: self.level,
         })
     }
 

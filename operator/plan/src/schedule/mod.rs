@@ -17,7 +17,7 @@ use std::sync::Arc;
 use basalt_crds::quiesce::{InvalidMode, Mode};
 use basalt_crds::schedule::{Failure, Run, Series, Task};
 use basalt_crds::{Backup, Conditions, Schedule, ScheduleStatus, Snapshot, Status, Volume};
-use basalt_model::{InvalidTime, RunningTime};
+use basalt_model::{FeatureLevel, InvalidTime, RunningTime};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 
@@ -58,6 +58,8 @@ pub struct Observed {
     pub claims: BTreeMap<String, BoundClaim>,
     /// Handles of the snapshots and backups that a VolumeSnapshotContent names.
     pub imported: BTreeSet<String>,
+    /// Feature level of the cluster, if it is known.
+    pub level: Option<FeatureLevel>,
 }
 
 /// Readings of the two clocks.

@@ -8,6 +8,7 @@ use basalt_crds::schedule::Run;
 use basalt_crds::snapshot::SnapshotPhase;
 use basalt_crds::volume::{ReclaimPolicy, VolumePhase};
 use basalt_crds::{Condition, Schedule, Snapshot, SnapshotSpec, Status, Volume};
+use basalt_model::FeatureLevel;
 
 use super::{Action, Observed, READY, Step, name, origin};
 
@@ -16,8 +17,13 @@ pub(super) const TIMEOUT_SECONDS: i64 = 600;
 /// Limit on a volume's failing snapshots. With this many untaken ones, it gets no other. Beyond this many
 /// faulted ones, each new snapshot replaces its faulted predecessor.
 const FAILING_MAX: usize = 3;
-/// Number of Snapshots in the cluster at which schedules fail. The rest is left to users and clones.
-const TOTAL_MAX: usize = 60_000;
+
+/// Returns the number of Snapshots in the cluster at which schedules fail. The rest of the control plane's
+/// limit is left to users and clones.
+fn total_max(observed: &Observed) -> usize {
+    if observed.level >= Some(FeatureLevel::MORE_SNAPSHOTS) { 250_000 } else { 60_000 }
+}
+
 /// Snapshots of one schedule.
 pub(super) struct Snapshots<'a> {
     schedule: &'a Schedule,
@@ -49,7 +55,7 @@ impl<'a> Snapshots<'a> {
             }
         }
         own.values_mut().for_each(|list| list.sort_by_key(|one| Reverse(one.run)));
-        let room = TOTAL_MAX.saturating_sub(observed.snapshots.len());
+        let room = total_max(observed).saturating_sub(observed.snapshots.len());
         Self { schedule, observed, running_seconds, own, room }
     }
 
@@ -120,7 +126,8 @@ impl<'a> Snapshots<'a> {
             Step::Pending("earlier snapshots are still not taken: see `kubectl get bsnap -o wide`".to_owned())
         } else if self.room == 0 {
             Step::Failed(format!(
-                "the cluster has {TOTAL_MAX} snapshots: delete some, or shorten a retention"
+                "the cluster has {} snapshots: delete some, or shorten a retention",
+                total_max(self.observed)
             ))
         } else {
             self.room -= 1;

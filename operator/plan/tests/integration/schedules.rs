@@ -7,6 +7,7 @@ use basalt_clock::{Random, SeededRandom};
 use basalt_crds::schedule::{Run, SCHEDULE_LABEL};
 use basalt_crds::trim::{REPORT_ANNOTATION, REQUEST_ANNOTATION};
 use basalt_crds::{Backup, Schedule, ScheduleStatus, Snapshot, Volume};
+use basalt_model::FeatureLevel;
 use basalt_plan::schedule::{Action, BoundClaim, Clocks, Observed, needs_plan, plan};
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, from_value, json};
@@ -357,6 +358,19 @@ fn a_run_times_out_with_a_small_status_for_thousands_of_volumes() {
     assert_eq!((world.run().pending, world.run().failed), (0, 2000));
     assert!(world.run().failures[0].message.ends_with("no room"));
     assert!(json!(world.status()).to_string().len() < 4096);
+}
+
+#[test]
+fn the_number_of_snapshots_at_which_schedules_stop_rises_with_the_level() {
+    for (level, created) in [(FeatureLevel::RELEASE_0_3, 0), (FeatureLevel::MORE_SNAPSHOTS, 1)] {
+        let mut world = World::new(&json!({}));
+        let other = json!({"metadata": {"name": "other"}, "spec": {"volume": "other"}});
+        let other: Arc<Snapshot> = Arc::new(from_value(other).unwrap());
+        world.stored.snapshots.extend((0..60_000).map(|n| (format!("other-{n}"), Arc::clone(&other))));
+        world.stored.level = Some(level);
+        world.pass(60);
+        assert_eq!(world.stored.snapshots.len(), 60_000 + created);
+    }
 }
 
 #[test]
