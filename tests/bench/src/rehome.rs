@@ -160,6 +160,9 @@ impl Cluster {
                 .for_each(|session| self.leader.node_message(*session, NodeMessage::Heartbeat));
         }
         let outputs = self.leader.take_outputs()?;
+        if let Some(job) = self.leader.begin_snapshot()? {
+            self.leader.finish_snapshot(job.run()?)?;
+        }
         if let Some((_, reply)) = outputs.replies.iter().find(|(_, reply)| matches!(reply, Reply::Failed(_)))
         {
             bail!("a request failed: {reply:?}");
