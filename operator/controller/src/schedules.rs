@@ -45,7 +45,7 @@ pub struct Schedules {
     leadership: Leadership,
     /// Filled by the loop of the backups.
     pub(crate) backups: Listed,
-    /// Feature level of the cluster at the start of the pass.
+    /// Feature level of the cluster at the start of the pass, if it is known.
     level: Option<FeatureLevel>,
     /// By the UID of the schedule.
     progress: BTreeMap<Option<String>, Progress>,
@@ -97,7 +97,8 @@ impl Schedules {
     ) {
         let mut was_absent = false;
         loop {
-            self.level = Some(control.level());
+            // The level is 0 until the control plane has answered.
+            self.level = Some(control.level()).filter(|level| level.0 > 0);
             let outcome = self.pass(&|| (volumes.state(), snapshots.state()), Timestamp::now()).await;
             let is_absent = matches!(&outcome, Err(RequestError::Apiserver(kube::Error::Api(status))) if matches!(status.code, 403 | 404));
             match outcome {

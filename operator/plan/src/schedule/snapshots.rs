@@ -124,6 +124,8 @@ impl<'a> Snapshots<'a> {
             Step::Pending(format!("the volume is not online: see `kubectl describe bv {volume_name}`"))
         } else if untaken.count() >= FAILING_MAX {
             Step::Pending("earlier snapshots are still not taken: see `kubectl get bsnap -o wide`".to_owned())
+        } else if self.room == 0 && self.observed.level.is_none() {
+            Step::Pending("the control plane has not answered yet: see `kubectl get bsc`".to_owned())
         } else if self.room == 0 {
             Step::Failed(format!(
                 "the cluster has {} snapshots: delete some, or shorten a retention",

@@ -367,8 +367,11 @@ fn the_number_of_snapshots_at_which_schedules_stop_rises_with_the_level() {
         let other = json!({"metadata": {"name": "other"}, "spec": {"volume": "other"}});
         let other: Arc<Snapshot> = Arc::new(from_value(other).unwrap());
         world.stored.snapshots.extend((0..60_000).map(|n| (format!("other-{n}"), Arc::clone(&other))));
-        world.stored.level = Some(level);
         world.pass(60);
+        let run = world.status().last_run.as_ref().unwrap();
+        assert_eq!((run.pending, run.failed), (1, 0), "the run waits until the level is known");
+        world.stored.level = Some(level);
+        world.pass(0);
         assert_eq!(world.stored.snapshots.len(), 60_000 + created);
     }
 }
