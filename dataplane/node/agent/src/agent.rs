@@ -115,7 +115,12 @@ impl Agent {
         node.keyring.forget_unused(&desired);
         node.desired.set(desired);
         node.replication.note_current();
-        node.changed.ring();
+        // The next pass finds the changed entries itself. Other settings may concern all entries.
+        if before.is_some() {
+            node.changed.wake();
+        } else {
+            node.changed.ring();
+        }
         Ok(())
     }
 

@@ -8,13 +8,13 @@ use basalt_desired::{DesiredNode, Problem, Reason};
 use basalt_ids::Revision;
 use futures::lock::{Mutex, MutexGuard};
 
-use crate::notify::Notify;
 use crate::ports::{StateStore, StoreError};
+use crate::scope::Marks;
 
 /// Desired state, in memory and in the store.
 pub(crate) struct DesiredState {
     store: Rc<dyn StateStore>,
-    changed: Rc<Notify>,
+    changed: Rc<Marks>,
     current: RefCell<Option<Rc<DesiredNode>>>,
     /// Reason why the newest desired state could not be stored.
     problem: RefCell<Option<Problem>>,
@@ -22,7 +22,7 @@ pub(crate) struct DesiredState {
 }
 
 impl DesiredState {
-    pub(crate) fn new(store: Rc<dyn StateStore>, stored: Option<DesiredNode>, changed: Rc<Notify>) -> Self {
+    pub(crate) fn new(store: Rc<dyn StateStore>, stored: Option<DesiredNode>, changed: Rc<Marks>) -> Self {
         let current = RefCell::new(stored.map(Rc::new));
         Self { store, changed, current, problem: RefCell::default(), updating: Mutex::new(()) }
     }

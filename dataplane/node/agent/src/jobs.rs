@@ -26,7 +26,8 @@ pub(crate) enum Job {
 }
 
 impl Job {
-    fn volume(&self) -> Option<VolumeId> {
+    /// Volume or snapshot that the job is for.
+    pub(crate) fn volume(&self) -> Option<VolumeId> {
         match self {
             Self::Deletion(id) | Self::Trash(id) | Self::Volume(id) => Some(*id),
             Self::Listener(_) | Self::Pool(_) => None,
@@ -107,6 +108,11 @@ impl Jobs {
     /// True while a job runs for any of the volumes that `among` selects.
     pub(crate) fn is_any_busy(&self, among: impl Fn(VolumeId) -> bool) -> bool {
         self.running.borrow().iter().filter_map(Job::volume).any(among)
+    }
+
+    /// True while a job runs for a pool or a listener.
+    pub(crate) fn is_node_busy(&self) -> bool {
+        self.running.borrow().iter().any(|job| job.volume().is_none())
     }
 
     /// True if no job runs, and all pending ones have failed at least once.

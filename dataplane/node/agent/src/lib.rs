@@ -12,6 +12,7 @@
 //! | module | owns |
 //! |---|---|
 //! | `agent`, `reconciler` | the public interface, and the loop |
+//! | `agenda`, `rest` | the entries that a pass visits, and its time |
 //! | `access` | the mover's calls, which read and import snapshots |
 //! | `plan`, `work`, `report` | nothing: they find jobs, run them and report, with the parts of `node` |
 //! | `import_locks` | the writer of each import |
@@ -19,12 +20,13 @@
 //! | `replication` | replicas, paths with their mirrors, and copies of snapshots |
 //! | `volumes` | logical volumes, tombstones and the trash |
 //! | `pools`, `layers`, `listeners`, `desired` | pools and disks; layers; listeners; the desired state |
-//! | `jobs`, and the crate `basalt-exports` | running and failed jobs; the protocols and reservations |
+//! | `jobs`, `scope`, and the crate `basalt-exports` | jobs; marked entries; the protocols and reservations |
 //!
 //! The crate knows neither files nor the control plane's protocol. Disks, exporters and the store are
 //! [`Ports`], which the daemon and the simulator provide. Begin reading at [`Agent`].
 
 mod access;
+mod agenda;
 mod agent;
 mod backoff;
 mod config;
@@ -46,6 +48,7 @@ mod reconciler;
 mod replication;
 mod report;
 mod rest;
+mod scope;
 mod volumes;
 mod work;
 

@@ -9,9 +9,11 @@ use basalt_lvol::layout::VolumeRecord;
 
 use crate::jobs::Job;
 use crate::node::Node;
+use crate::scope::Scope;
 
 /// Finds them among the volumes whose jobs have failed: every such difference fails a job.
-pub(crate) fn find(node: &Node, desired: &DesiredNode) -> BTreeMap<VolumeId, NewerCopy> {
+pub(crate) fn find(node: &Node, scope: &Scope) -> BTreeMap<VolumeId, NewerCopy> {
+    let desired: &DesiredNode = scope.desired();
     let newer = |job: Job, id, pool: &str, is_newer: &dyn Fn(&VolumeRecord) -> bool| {
         node.jobs.error(&job)?;
         let VolumeStatus::Ready(record, _) = node.pools.get(pool)?.volume(id)? else { return None };
@@ -19,7 +21,7 @@ pub(crate) fn find(node: &Node, desired: &DesiredNode) -> BTreeMap<VolumeId, New
         is_newer(&record)
             .then(|| (id, NewerCopy { generation, size, name, provenance: record.provenance.clone() }))
     };
-    let listed = desired.volumes.iter().filter_map(|wanted| {
+    let listed = scope.volumes().filter_map(|wanted| {
         newer(Job::Volume(wanted.id), wanted.id, &wanted.pool, &|record| {
             record.generation > wanted.generation
                 || record.size > wanted.size

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use basalt_desired::DesiredNode;
 use basalt_exports::Exports;
+use basalt_lvol::PoolHealth;
 use basalt_reactor::Handle;
 
 use crate::backoff::Backoff;
@@ -15,17 +16,17 @@ use crate::integrity::Integrity;
 use crate::jobs::Jobs;
 use crate::layers::{Keyring, Layers};
 use crate::listeners::TcpListeners;
-use crate::notify::Notify;
 use crate::pools::Pools;
 use crate::ports::Ports;
 use crate::replication::{Dependencies, Replication};
+use crate::scope::Marks;
 use crate::volumes::Volumes;
 
 /// Parts of a node.
 pub(crate) struct Node {
     pub(crate) handle: Handle,
     /// Doorbell of the reconciler.
-    pub(crate) changed: Rc<Notify>,
+    pub(crate) changed: Rc<Marks>,
     /// True once no more jobs may start.
     pub(crate) stopped: Cell<bool>,
     pub(crate) desired: DesiredState,
@@ -49,7 +50,7 @@ impl Node {
         ports: Ports,
         stored: Option<DesiredNode>,
     ) -> Self {
-        let changed = Rc::<Notify>::default();
+        let changed = Rc::<Marks>::default();
         let backoff = Backoff { handle: handle.clone(), min: config.retry_min, max: config.retry_max };
         let jobs = Rc::new(Jobs::new(backoff.clone()));
         let exports =
@@ -58,7 +59,7 @@ impl Node {
         let builders = ports.layers.into_iter().chain([Rc::clone(&keyring) as _]).collect();
         let layers = Rc::new(Layers::new(handle, builders, backoff.clone(), Rc::clone(&changed)));
         let pools = Rc::new(Pools::new(handle, ports.disks, config));
-        let volumes = Rc::new(Volumes::new(Rc::clone(&exports), Rc::clone(&layers)));
+        let volumes = Rc::new(Volumes::new(Rc::clone(&exports), Rc::clone(&layers), Rc::clone(&changed)));
         let dependencies = Dependencies {
             handle: handle.clone(),
             changed: Rc::clone(&changed),
@@ -85,5 +86,17 @@ impl Node {
             volumes,
             replication,
         }
+    }
+
+    /// True unless something goes on that may concern any volume: a shutdown, a job of a pool or listener, or
+    /// a pool that is read-only, failing or full.
+    pub(crate) fn is_steady(&self) -> bool {
+        !self.stopped.get()
+            && !self.jobs.is_node_busy()
+            && self.pools.open_pools().iter().all(|(name, pool)| {
+                matches!(pool.health(), PoolHealth::Online)
+                    && !self.pools.has_failing_disk(name)
+                    && !self.pools.usage().is_full(name)
+            })
     }
 }

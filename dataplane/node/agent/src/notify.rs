@@ -1,11 +1,7 @@
 //! Doorbell of a task, such as the reconciler.
 
 use std::cell::{Cell, RefCell};
-use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
-
-use basalt_reactor::{Handle, Task};
-use futures::FutureExt;
 
 /// Wakes the one task that waits. A ring is remembered until that task polls.
 #[derive(Debug, Default)]
@@ -21,16 +17,6 @@ impl Notify {
         if let Some(waker) = self.waiting.borrow_mut().take() {
             waker.wake();
         }
-    }
-
-    /// Runs `work` in a task of its own, and rings when it ends.
-    pub(crate) fn spawn<T: 'static>(
-        self: &Rc<Self>,
-        handle: &Handle,
-        work: impl Future<Output = T> + 'static,
-    ) -> Task<T> {
-        let notify = Rc::clone(self);
-        handle.spawn(work.inspect(move |_| notify.ring()))
     }
 
     /// Waits for a ring.

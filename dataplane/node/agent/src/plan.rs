@@ -4,9 +4,11 @@ use basalt_desired::DesiredNode;
 
 use crate::jobs::Job;
 use crate::node::Node;
+use crate::scope::Scope;
 
 /// Jobs that are needed to reach the desired state, in the order in which they start.
-pub(crate) fn pending(node: &Node, desired: &DesiredNode) -> Vec<Job> {
+pub(crate) fn pending(node: &Node, scope: &Scope) -> Vec<Job> {
+    let desired: &DesiredNode = scope.desired();
     let Node { listeners, pools, volumes, .. } = node;
     let mut jobs: Vec<_> = listeners.pending(desired).into_iter().map(Job::Listener).collect();
     let open: Vec<String> = pools.open_pools().into_iter().map(|(name, _)| name).collect();
@@ -29,7 +31,7 @@ pub(crate) fn pending(node: &Node, desired: &DesiredNode) -> Vec<Job> {
             jobs.push(Job::Trash(trashed.volume));
         }
     }
-    for volume in &desired.volumes {
+    for volume in scope.volumes() {
         if !volumes.is_applied(volume) && open.contains(&volume.pool) {
             jobs.push(Job::Volume(volume.id));
         }
@@ -38,10 +40,10 @@ pub(crate) fn pending(node: &Node, desired: &DesiredNode) -> Vec<Job> {
 }
 
 /// Pending jobs that may start. A pool closes only while no job runs that could use one of its volumes.
-pub(crate) fn runnable(node: &Node, desired: &DesiredNode) -> Vec<Job> {
-    let mut jobs = pending(node, desired);
+pub(crate) fn runnable(node: &Node, scope: &Scope) -> Vec<Job> {
+    let mut jobs = pending(node, scope);
     if node.jobs.is_any_busy(|_| true) {
-        jobs.retain(|job| !matches!(job, Job::Pool(name) if is_to_close(node, name, desired)));
+        jobs.retain(|job| !matches!(job, Job::Pool(name) if is_to_close(node, name, scope.desired())));
     }
     jobs
 }

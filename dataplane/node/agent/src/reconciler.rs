@@ -3,7 +3,7 @@
 //! Each pass first does everything that needs no waiting: listeners, sockets, layers, paths and mirrors. So a
 //! failover never queues behind a slow disk. It then starts the jobs that are due, a bounded number at a
 //! time, and publishes the report if it has changed. The next pass begins when a job ends, the [`Rest`] is
-//! over, or a part of the node rings the doorbell.
+//! over, or a part of the node rings the doorbell. The [`Agenda`] chooses the entries that a pass visits.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -16,11 +16,13 @@ use basalt_clock::Instant;
 use basalt_desired::{DesiredNode, NodeReport};
 use futures::stream::{self, FuturesUnordered, StreamExt};
 
+use crate::agenda::Agenda;
 use crate::jobs::Job;
 use crate::node::Node;
 use crate::ports::Reporter;
 use crate::rest::Rest;
-use crate::{plan, report, work};
+use crate::scope::Scope;
+use crate::{plan, work};
 
 /// Task that reconciles a node.
 pub(crate) struct Reconciler {
@@ -37,18 +39,21 @@ impl Reconciler {
     pub(crate) async fn run(self) {
         let node = &*self.node;
         let mut running = FuturesUnordered::new();
+        let (mut agenda, mut last_rest) = (Agenda::default(), None::<Rest>);
         loop {
             node.pools.refresh_views().await;
             let began = node.handle.precise_now();
             let mut wake_at = Instant::FAR_FUTURE;
-            if let Some(desired) = node.desired.current().filter(|_| !node.stopped.get()) {
+            let scope = agenda.begin(node);
+            let is_whole = scope.as_ref().is_none_or(|scope| scope.ids().is_none());
+            if let Some(scope) = scope.as_ref().filter(|_| !node.stopped.get()) {
                 let now = node.handle.now();
-                wake_at = self.reconcile_without_waiting(&desired);
+                wake_at = self.reconcile_without_waiting(scope);
                 let room = self.parallel.saturating_sub(running.len());
-                let due = node.jobs.start_due(plan::runnable(node, &desired), now, room);
+                let due = node.jobs.start_due(plan::runnable(node, scope), now, room);
                 wake_at = due.retry_at.map_or(wake_at, |at| at.min(wake_at));
                 for job in due.jobs {
-                    let desired = Rc::clone(&desired);
+                    let desired = Rc::clone(scope.desired());
                     running.push(async move {
                         work::run(node, &job, &desired).await;
                         job
@@ -58,8 +63,12 @@ impl Reconciler {
             node.pools.poll_disks();
             wake_at =
                 node.exports.reservations().tick(node.handle.now()).map_or(wake_at, |at| at.min(wake_at));
-            let idle = if self.publish() { Duration::ZERO } else { self.idle_time() };
-            let mut rest = Rest::begin(node, &self.last_report.borrow(), wake_at, idle);
+            let is_idle = !self.publish(&mut agenda, scope) && self.last_report.borrow().settled;
+            if is_whole {
+                last_rest = None;
+            }
+            let rest = last_rest.get_or_insert_with(|| Rest::begin(node, self.idle_time(is_idle)));
+            rest.resume(node, &self.last_report.borrow(), wake_at, is_idle);
             if node.stopped.get() && running.is_empty() {
                 return;
             }
@@ -71,15 +80,21 @@ impl Reconciler {
                 while let Poll::Ready(Some(job)) = running.poll_next_unpin(context) {
                     self.finish(&job);
                 }
-                let rung =
-                    node.changed.poll(context).is_ready() | node.exports.poll_changed(context).is_ready();
-                while !rung && timer.as_mut().poll(context).is_ready() {
+                if node.exports.poll_changed(context).is_ready() {
+                    node.changed.ring();
+                }
+                if node.changed.poll(context).is_ready() {
+                    // A stream of keyed passes must not starve the timers.
+                    rest.check(node, &self.last_report.borrow());
+                    return Poll::Ready(());
+                }
+                while timer.as_mut().poll(context).is_ready() {
                     let Some(next) = rest.check(node, &self.last_report.borrow()) else {
                         return Poll::Ready(());
                     };
                     timer.set(node.handle.sleep_until(next));
                 }
-                if rung { Poll::Ready(()) } else { Poll::Pending }
+                Poll::Pending
             })
             .await;
         }
@@ -88,34 +103,36 @@ impl Reconciler {
     fn finish(&self, job: &Job) {
         self.node.jobs.finish(job);
         self.node.pools.invalidate_usage();
-        self.node.changed.ring();
+        match job.volume() {
+            Some(id) => self.node.changed.ring_for(id),
+            None => self.node.changed.ring(),
+        }
     }
 
     /// Reconciles the parts that need no job. Returns the latest time for the next pass.
-    fn reconcile_without_waiting(&self, desired: &DesiredNode) -> Instant {
+    fn reconcile_without_waiting(&self, scope: &Scope) -> Instant {
+        let desired: &DesiredNode = scope.desired();
         let Node { jobs, exports, layers, replication, integrity, .. } = &*self.node;
         let next = exports.reconcile(desired).min(layers.reconcile(desired));
         for id in layers.take_progressed(|id| !jobs.is_busy(id)) {
             jobs.retry_now(&Job::Volume(id));
         }
-        let next = next.min(replication.reconcile(desired));
-        integrity.reconcile(desired, replication);
+        let next = next.min(replication.reconcile(scope));
+        integrity.reconcile(scope, replication);
         next
     }
 
-    fn idle_time(&self) -> Duration {
-        let report = self.last_report.borrow();
-        let volumes = if report.settled { report.volumes.len() } else { 0 };
+    /// Time until the sweep that follows a whole pass.
+    fn idle_time(&self, is_idle: bool) -> Duration {
+        let volumes = if is_idle { self.last_report.borrow().volumes.len() } else { 0 };
         self.rest_per_volume.saturating_mul(volumes.try_into().unwrap_or(u32::MAX))
     }
 
-    /// Returns true if the report has changed.
-    fn publish(&self) -> bool {
-        let report = report::observe(&self.node);
-        let has_changed = *self.last_report.borrow() != report;
+    /// Ends a pass. Returns true if the report has changed.
+    fn publish(&self, agenda: &mut Agenda, scope: Option<Scope>) -> bool {
+        let has_changed = agenda.end(&self.node, scope, &mut self.last_report.borrow_mut());
         if has_changed {
-            self.reporter.report(&report);
-            *self.last_report.borrow_mut() = report;
+            self.reporter.report(&self.last_report.borrow());
         }
         has_changed
     }

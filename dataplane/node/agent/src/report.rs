@@ -2,38 +2,45 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::rc::Rc;
 
 use basalt_desired::{
     Content, DesiredNode, DesiredPool, DesiredVolume, NodeReport, PoolReport, Problem, Provision, Reason,
     VolumeHealth, VolumeReport,
 };
-use basalt_ids::WrappedKey;
+use basalt_ids::{VolumeId, WrappedKey};
 use basalt_lvol::PoolHealth;
 
 use crate::jobs::Job;
 use crate::listeners::tcp_listeners;
 use crate::node::Node;
+use crate::scope::Scope;
 use crate::volumes::{VolumeEntry, is_expended, released};
 use crate::{newer_copies, plan, replication};
 
-/// Forgets the state that is no longer about the desired state, and reports the rest.
-pub(crate) fn observe(node: &Node) -> NodeReport {
+/// Forgets the state that is no longer about the desired state, and reports the rest. The report has
+/// only the volumes in `scope`, which becomes whole if the node turns out not to be steady.
+pub(crate) fn observe(node: &Node, scope: Option<&mut Scope>) -> NodeReport {
     let not_stored = node.desired.problem();
-    let Some(desired) = node.desired.current() else {
+    let Some(scope) = scope else {
         return NodeReport { problems: not_stored.into_iter().collect(), ..NodeReport::default() };
     };
-    let pending = plan::pending(node, &desired);
+    let desired = Rc::clone(scope.desired());
+    let pending = plan::pending(node, scope);
     node.jobs.retain(&pending);
     node.volumes.forget_unlisted_deletions(&desired);
     node.pools.refresh(&desired);
     node.volumes.trash().detect_purges(&desired, &node.pools);
+    if !node.is_steady() {
+        *scope = Scope::whole(&desired);
+    }
 
     let endpoints = node.listeners.endpoints();
     let mut volumes: Vec<_> =
-        desired.volumes.iter().map(|volume| volume_report(node, &desired, volume, &endpoints)).collect();
-    report_full_pools(node, &desired, &mut volumes);
+        scope.volumes().map(|volume| volume_report(node, &desired, volume, &endpoints)).collect();
+    report_full_pools(node, scope, &mut volumes);
     node.exports.report_hosts(&mut volumes);
-    node.replication.report(&desired, &endpoints, node.stopped.get(), &mut volumes);
+    node.replication.report(scope, &endpoints, node.stopped.get(), &mut volumes);
     node.integrity.report(&mut volumes);
     let space = |it: &DesiredVolume| Some((it.id, node.pools.usage().space_of(&it.pool, it.id)?));
     let mut report = NodeReport {
@@ -46,13 +53,45 @@ pub(crate) fn observe(node: &Node) -> NodeReport {
         trash: node.volumes.trash().reports(&desired, &node.pools),
         unlisted: replication::unlisted(&node.pools, &desired),
         unlisted_keys: unlisted_keys(node, &desired),
-        newer: newer_copies::find(node, &desired),
+        newer: newer_copies::find(node, scope),
         endpoints,
         problems: not_stored.into_iter().chain(node_problems(node, &desired)).collect(),
         ..NodeReport::default()
     };
     node.exports.report(&desired, &mut report);
     report
+}
+
+/// Puts the last measurement into the reports of all volumes. Returns true if one has changed.
+pub(crate) fn update_allocated(node: &Node, reports: &mut [VolumeReport]) -> bool {
+    let mut has_changed = false;
+    for report in reports {
+        let bytes = allocated(node, report.id);
+        has_changed |= std::mem::replace(&mut report.allocated, bytes) != bytes;
+    }
+    has_changed
+}
+
+/// Compares a keyed pass with a whole one: no entry outside `scope` needs a job, has an outdated path, or has
+/// another state than in `reports`. Facts that are polled, such as hosts, may lag and are not compared.
+pub(crate) fn assert_nothing_missed(node: &Node, scope: &Scope, reports: &[VolumeReport]) {
+    let Some(ids) = scope.ids() else { return };
+    let (desired, endpoints) = (scope.desired(), node.listeners.endpoints());
+    assert_eq!(reports.len(), desired.volumes.len(), "each desired volume has a report");
+    for (volume, known) in desired.volumes.iter().zip(reports).filter(|(it, _)| !ids.contains(&it.id)) {
+        let (id, now) = (volume.id, volume_report(node, desired, volume, &endpoints));
+        assert!(node.volumes.is_applied(volume), "a keyed pass has missed the job of {id}");
+        assert!(node.replication.is_path_current(volume), "a keyed pass has missed the path of {id}");
+        assert_eq!(
+            (known.id, known.generation, known.size, &known.health, &known.shortfall),
+            (id, now.generation, now.size, &now.health, &now.shortfall),
+            "a keyed pass has missed a report"
+        );
+    }
+}
+
+fn allocated(node: &Node, id: VolumeId) -> u64 {
+    node.pools.usage().of_volume(id)
 }
 
 /// Reports of the desired pools.
@@ -112,7 +151,7 @@ fn volume_report(
         id: volume.id,
         generation: entry.applied.as_ref().map_or(Default::default(), |applied| applied.generation),
         size: entry.size,
-        allocated: node.pools.usage().of_volume(volume.id),
+        allocated: allocated(node, volume.id),
         shortfall: entry.exported.then(|| unapplied_change(node, volume)).flatten(),
         refused_host: None,
         attached_revision: entry.attached_revision,
@@ -142,9 +181,10 @@ fn unapplied_change(node: &Node, volume: &DesiredVolume) -> Option<Problem> {
 
 /// Marks the volumes whose writes a full pool refuses: thin ones, and thick ones with snapshots while the
 /// pool does not cover their reservations.
-fn report_full_pools(node: &Node, desired: &DesiredNode, reports: &mut [VolumeReport]) {
+fn report_full_pools(node: &Node, scope: &Scope, reports: &mut [VolumeReport]) {
+    let desired: &DesiredNode = scope.desired();
     let affected =
-        || desired.volumes.iter().map(|volume| node.pools.usage().is_full(&volume.pool).then_some(volume));
+        || scope.volumes().map(|volume| node.pools.usage().is_full(&volume.pool).then_some(volume));
     let source = |volume: &DesiredVolume| match volume.content {
         Content::SnapshotOf(source) => Some(source),
         Content::Blank | Content::RestoredFrom(_) | Content::Imported { .. } => None,

@@ -1,9 +1,9 @@
-//! Rest of the reconciler between two passes.
+//! Rest of the reconciler between two passes, and the time of the next sweep.
 //!
-//! A pass visits all volumes, so the timers that fire every second first make a cheap check. The timer for
-//! silent targets ends the rest only if one has become silent. The poll of the disks ends it at once on a
-//! node with few volumes. A node with many rests on for some seconds, while its disks have no requests, and
-//! its pools and hosts are as reported.
+//! The sweep is a whole pass, which finds the news for which no event exists. It follows a poll of the disks:
+//! every poll on a node with few volumes, and every few seconds on a node with many. The other polls make a
+//! cheap check of pools, mirrors and hosts, and start a keyed pass if the node is not idle. The timer for
+//! silent targets starts a whole pass only if one has become silent.
 
 use std::time::Duration;
 
@@ -13,48 +13,66 @@ use basalt_desired::{NodeReport, VolumeReport};
 use crate::node::Node;
 use crate::{replication, report};
 
-/// Longest time for which polls cause no pass. Other news, such as a refused host, is reported that late.
+/// Longest time for which polls cause no sweep. Other news, such as a refused host, is reported that late.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 
-/// State of the node at the end of a pass.
+/// State of the node since its last whole pass.
 pub(crate) struct Rest {
     began: Instant,
     /// Time at which a part of the node needs a pass.
     deadline: Instant,
     next_poll: Instant,
-    idle_until: Instant,
-    disk_requests: u64,
+    sweep_at: Instant,
+    /// Requests of the disks at the last pass; `None` if the next poll starts a pass in any case.
+    disk_requests: Option<u64>,
 }
 
 impl Rest {
-    /// Begins a rest in which polls need no pass for `idle`.
-    pub(crate) fn begin(node: &Node, report: &NodeReport, deadline: Instant, idle: Duration) -> Self {
+    /// Begins a rest after a whole pass. Polls need no sweep for `idle`.
+    pub(crate) fn begin(node: &Node, idle: Duration) -> Self {
         let began = node.handle.now();
         Self {
             began,
-            deadline,
+            deadline: Instant::FAR_FUTURE,
             next_poll: node.pools.poll_disks(),
-            idle_until: began + idle.min(IDLE_MAX),
-            disk_requests: disk_requests(node, report),
+            sweep_at: began + idle.min(IDLE_MAX),
+            disk_requests: None,
         }
     }
 
-    /// Returns the time of the next check, or `None` if a pass is due.
+    /// Records the end of any pass. Keyed passes put off neither the poll nor the sweep.
+    pub(crate) fn resume(&mut self, node: &Node, report: &NodeReport, deadline: Instant, is_idle: bool) {
+        self.deadline = deadline;
+        self.disk_requests = is_idle.then(|| disk_requests(node, report));
+    }
+
+    /// Returns the time of the next check. Returns `None` if a pass is due, and marks its entries.
     pub(crate) fn check(&mut self, node: &Node, report: &NodeReport) -> Option<Instant> {
-        let now = node.handle.now();
-        if now >= self.next_poll {
-            if now >= self.idle_until || disk_requests(node, report) != self.disk_requests {
-                return None;
-            }
-            self.next_poll = node.pools.poll_disks();
-            if report::pools(node, &*node.desired.current()?) != report.pools
-                || !report.volumes.iter().all(|volume| is_calm(node, volume))
-            {
-                return None;
-            }
+        let (now, silence) = (node.handle.now(), node.replication.next_silence(self.began));
+        if now >= silence.min(self.next_poll.max(self.sweep_at)) {
+            node.changed.mark_all();
+            return None;
         }
-        let next = self.deadline.min(self.next_poll).min(node.replication.next_silence(self.began));
+        if now >= self.next_poll && self.poll(node, report) {
+            return None;
+        }
+        let next = self.deadline.min(self.next_poll).min(silence);
         (next > now).then_some(next)
+    }
+
+    /// Polls the disks and the hosts, and marks what has changed. Returns true if a pass is due.
+    fn poll(&mut self, node: &Node, report: &NodeReport) -> bool {
+        self.next_poll = node.pools.poll_disks();
+        if node.desired.current().is_none_or(|desired| report::pools(node, &desired) != report.pools) {
+            node.changed.mark_all();
+            return true;
+        }
+        let mut is_due = self.disk_requests != Some(disk_requests(node, report));
+        for volume in report.volumes.iter().filter(|volume| !is_calm(node, volume)) {
+            node.changed.mark(volume.id);
+            is_due = true;
+        }
+        is_due
     }
 }
 
@@ -62,10 +80,14 @@ fn disk_requests(node: &Node, report: &NodeReport) -> u64 {
     report.pools.iter().map(|pool| node.pools.requests(&pool.name)).sum()
 }
 
-/// True if the facts by which the control plane moves a volume's target are as reported.
+/// True if the facts by which the control plane moves a volume's target are as reported, and its mirror
+/// waits for nothing.
 fn is_calm(node: &Node, volume: &VolumeReport) -> bool {
     volume.replica.as_ref().is_none_or(|replica| {
         let (heard, silent) = replication::hosts(&node.exports, volume.id);
-        replica.silent_target.is_none() && heard == replica.hosts && silent == replica.silent_hosts
+        !node.replication.is_mirror_stalled(volume.id)
+            && replica.silent_target.is_none()
+            && heard == replica.hosts
+            && silent == replica.silent_hosts
     })
 }

@@ -7,7 +7,7 @@
 //! repaired first (`copies`).
 //!
 //! No job waits for these tasks. They are aborted when the copy leaves the desired state, its pool closes or
-//! the agent stops. They never ring the reconciler, which passes once a second while a pool is open.
+//! the agent stops. They never ring the reconciler, whose sweeps find their results.
 
 mod census;
 mod copies;
@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use basalt_bdev::{BlockDevice, DeviceState};
 use basalt_clock::Instant;
-use basalt_desired::{DesiredNode, DesiredVolume, IntegrityReport, Problem, VolumeReport};
+use basalt_desired::{DesiredVolume, IntegrityReport, Problem, VolumeReport};
 use basalt_ids::{Epoch, VolumeId};
 use basalt_lvol::{LogicalVolume, PoolClient, VolumeStatus};
 use basalt_mirror::{RebuildLimiter, Scrubber};
@@ -35,6 +35,7 @@ use self::slots::Slots;
 use crate::config::{AgentConfig, DataScrubSettings};
 use crate::notify::Notify;
 use crate::replication::{Dependencies, ReplicaSpec, Replication};
+use crate::scope::Scope;
 
 /// Copies that get their checksums at a time; further ones wait.
 const ENABLING_MAX: usize = 1;
@@ -52,6 +53,8 @@ pub(crate) struct Integrity {
     shared: Rc<Shared>,
     entries: RefCell<BTreeMap<VolumeId, Entry>>,
     next_refresh: Cell<Instant>,
+    /// Timer for keyed passes, which must not use up the refreshes of the copies that they leave out.
+    next_keyed_refresh: Cell<Instant>,
     next_poll: Cell<Instant>,
 }
 
@@ -114,12 +117,13 @@ impl Integrity {
             shared: Rc::new(shared),
             entries: RefCell::default(),
             next_refresh: Cell::new(Instant::ORIGIN),
+            next_keyed_refresh: Cell::new(Instant::ORIGIN),
             next_poll: Cell::new(Instant::ORIGIN),
         }
     }
 
     /// Starts, wakes and aborts the tasks, without waiting.
-    pub(crate) fn reconcile(&self, desired: &DesiredNode, replication: &Replication) {
+    pub(crate) fn reconcile(&self, scope: &Scope, replication: &Replication) {
         let node = &self.shared.node;
         let is_due = |next: &Cell<Instant>, interval: Duration| {
             let is_due = next.get() <= node.handle.now();
@@ -128,10 +132,17 @@ impl Integrity {
             }
             is_due
         };
-        let refreshes = is_due(&self.next_refresh, REFRESH_INTERVAL);
-        let polls = refreshes && is_due(&self.next_poll, self.shared.settings.poll);
-        let (mut before, mut changes) = (self.entries.take(), BTreeMap::new());
-        for volume in desired.volumes.iter().filter(|volume| volume.policy.checksums) {
+        let is_whole = scope.ids().is_none();
+        let timer = if is_whole { &self.next_refresh } else { &self.next_keyed_refresh };
+        let refreshes = is_due(timer, REFRESH_INTERVAL);
+        self.next_keyed_refresh.update(|next| next.max(self.next_refresh.get()));
+        let polls = is_whole && refreshes && is_due(&self.next_poll, self.shared.settings.poll);
+        let mut before: BTreeMap<VolumeId, Entry> = match scope.ids() {
+            Some(ids) => ids.iter().filter_map(|id| self.entries.borrow_mut().remove_entry(id)).collect(),
+            None => self.entries.take(),
+        };
+        let mut changes = BTreeMap::new();
+        for volume in scope.volumes().filter(|volume| volume.policy.checksums) {
             let exists = node.volumes.entry(volume.id).is_some_and(|entry| entry.size > 0);
             let Some(pool) = node.pools.get(&volume.pool).filter(|_| exists) else { continue };
             let Some(mut entry) = before.remove(&volume.id).or_else(|| self.start(&pool, volume)) else {

@@ -28,7 +28,7 @@ pub use self::metering::Metering;
 use self::stack::{Runner, StackState};
 pub(crate) use self::stack::{Site, Stack};
 use crate::backoff::Backoff;
-use crate::notify::Notify;
+use crate::scope::Marks;
 
 /// Layer stacks of all volumes of the node.
 pub(crate) struct Layers {
@@ -44,7 +44,7 @@ impl Layers {
         handle: &Handle,
         builders: Vec<Rc<dyn LayerBuilder>>,
         backoff: Backoff,
-        changed: Rc<Notify>,
+        changed: Rc<Marks>,
     ) -> Self {
         let runner = Runner { handle: handle.clone(), backoff, changed };
         Self { builders, runner, stacks: RefCell::default(), progressed: RefCell::default() }

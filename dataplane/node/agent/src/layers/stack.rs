@@ -11,7 +11,7 @@ use basalt_reactor::{Handle, Task};
 
 use super::builder::{Build, LayerBuilder, LayerRequest, Place};
 use crate::backoff::Backoff;
-use crate::notify::Notify;
+use crate::scope::Marks;
 
 /// Device that a stack goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +48,7 @@ impl Stack {
 pub(super) struct Runner {
     pub(super) handle: Handle,
     pub(super) backoff: Backoff,
-    pub(super) changed: Rc<Notify>,
+    pub(super) changed: Rc<Marks>,
 }
 
 /// State of one stack.
@@ -209,7 +209,7 @@ impl Slot {
             Build::Unused => (self.layer, self.stage, self.problem) = (None, Stage::Built, None),
             Build::Ready(layer) => (self.layer, self.stage, self.problem) = (Some(layer), Stage::Built, None),
             Build::Waiting { cause, layer } => {
-                self.stage = Stage::Waiting(runner.changed.spawn(&runner.handle, layer));
+                self.stage = Stage::Waiting(runner.changed.spawn(&runner.handle, request.volume, layer));
                 // A failure stays in the report during its retries: each change of a report is a raft
                 // command.
                 if self.failures == 0 {

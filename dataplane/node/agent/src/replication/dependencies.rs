@@ -3,12 +3,13 @@
 use std::rc::Rc;
 
 use basalt_exports::Exports;
+use basalt_ids::VolumeId;
 use basalt_reactor::{Handle, Task};
 
 use crate::jobs::Jobs;
 use crate::layers::Layers;
-use crate::notify::Notify;
 use crate::pools::Pools;
+use crate::scope::Marks;
 use crate::volumes::Volumes;
 
 /// Handles of the parts below replication.
@@ -16,7 +17,7 @@ use crate::volumes::Volumes;
 pub(crate) struct Dependencies {
     pub(crate) handle: Handle,
     /// Doorbell of the reconciler.
-    pub(crate) changed: Rc<Notify>,
+    pub(crate) changed: Rc<Marks>,
     pub(crate) jobs: Rc<Jobs>,
     pub(crate) exports: Rc<Exports>,
     pub(crate) layers: Rc<Layers>,
@@ -25,8 +26,8 @@ pub(crate) struct Dependencies {
 }
 
 impl Dependencies {
-    /// Runs `work` in a task of its own, and has the node reconciled after it.
-    pub(super) fn spawn(&self, work: impl Future<Output = ()> + 'static) -> Task<()> {
-        self.changed.spawn(&self.handle, work)
+    /// Runs `work` in a task of its own, and has an entry reconciled after it.
+    pub(super) fn spawn(&self, id: VolumeId, work: impl Future<Output = ()> + 'static) -> Task<()> {
+        self.changed.spawn(&self.handle, id, work)
     }
 }

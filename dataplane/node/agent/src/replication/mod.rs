@@ -7,7 +7,7 @@
 //! for a disk or for other jobs.
 //!
 //! The path (`path`) is the export that hosts connect to. On the target node a mirror runs behind it, and on
-//! the other nodes it is a standby. Paths are reconciled in every pass and never wait for a pool, because
+//! the other nodes it is a standby. Paths are reconciled without a job and never wait for a pool, because
 //! failovers and changes of the in-sync set depend on them.
 //!
 //! Snapshots that a new replica lacks are copied from other nodes in the background (`snapshots`).
@@ -49,6 +49,7 @@ use crate::backoff::Backoff;
 use crate::config::AgentConfig;
 use crate::jobs::ReconcileError;
 use crate::layers::Site;
+use crate::scope::Scope;
 use crate::volumes::Provisioned;
 
 /// Longest pause after a pass. The pass may have been long only because the process was stopped during it.
@@ -120,11 +121,12 @@ impl Replication {
 
     /// Reconciles paths, mirrors, members and snapshot copies, without waiting. Returns the latest time for
     /// the next call.
-    pub(crate) fn reconcile(&self, desired: &DesiredNode) -> Instant {
+    pub(crate) fn reconcile(&self, scope: &Scope) -> Instant {
+        let desired: &DesiredNode = scope.desired();
         self.end_deleted_paths(desired);
         self.paths.borrow_mut().retain(|_, path| !path.has_ended());
-        let next = self.copies.reconcile(desired);
-        for spec in ReplicaSpec::of_volumes(desired) {
+        let next = self.copies.reconcile(scope);
+        for spec in scope.volumes().filter_map(ReplicaSpec::of).filter(|spec| spec.source().is_none()) {
             if self.may_add_path(spec.volume.id) {
                 self.add_path(spec);
             }
@@ -133,10 +135,20 @@ impl Replication {
             }
             self.replicas.reconcile(spec, desired);
         }
-        for path in self.paths.borrow_mut().values_mut() {
-            path.reconcile(&self.context);
+        let mut paths = self.paths.borrow_mut();
+        let ids = scope.ids().cloned().unwrap_or_else(|| paths.keys().copied().collect());
+        for id in ids {
+            if let Some(path) = paths.get_mut(&id) {
+                path.reconcile(&self.context);
+            }
         }
         next
+    }
+
+    /// True unless a replicated volume lacks its path, or that path has another desired state.
+    pub(crate) fn is_path_current(&self, volume: &DesiredVolume) -> bool {
+        ReplicaSpec::of(volume).is_none_or(|spec| spec.source().is_some())
+            || self.paths.borrow().get(&volume.id).is_some_and(|path| path.has_spec(volume))
     }
 
     /// Time for a report of the first target that becomes silent after `since`, unless it is heard before.
@@ -174,7 +186,7 @@ impl Replication {
     }
 
     /// Pauses after the pass since `began`, so that mirrors can renew their leases, and many changes share a
-    /// report. A pass visits all volumes, and a failover of thousands causes one pass after another.
+    /// report. A failover of thousands of volumes causes one long pass after another.
     pub(crate) async fn leave_time_for_leases(&self, began: Instant) {
         if !self.paths.borrow().is_empty() {
             let now = self.node.handle.precise_now();
@@ -213,25 +225,25 @@ impl Replication {
         join_all(stops).await;
     }
 
-    /// Completes the reports of replicated volumes and snapshots. `reports` has one for each desired volume,
+    /// Completes the reports of replicated volumes and snapshots. `reports` has one for each volume in scope,
     /// and `endpoints` are the node's addresses.
     pub(crate) fn report(
         &self,
-        desired: &DesiredNode,
+        scope: &Scope,
         endpoints: &[SocketAddr],
         is_stopped: bool,
         reports: &mut [VolumeReport],
     ) {
         let (paths, now) = (self.paths.borrow(), self.node.handle.now());
         let mut before = self.progress.take();
-        for (volume, report) in desired.volumes.iter().zip(reports) {
+        for (volume, report) in scope.volumes().zip(reports) {
             let Some(spec) = ReplicaSpec::of(volume) else { continue };
             let path = paths.get(&volume.id);
             let pool = self.node.pools.get(&volume.pool).filter(|_| report.size > 0);
             let mut replica = report::replica_report(&self.node, &self.replicas, spec, path, pool.as_ref());
             replica.copied_percent = self.copies.percent(volume.id, now);
             if let Some(stored) = &mut replica.stored {
-                stored.access = desired.former_access.get(&volume.id).cloned();
+                stored.access = scope.desired().former_access.get(&volume.id).cloned();
             }
             if let Some(mirror) = &mut replica.mirror {
                 let held = Progress::hold(before.remove(&volume.id), mirror, now);
@@ -252,6 +264,13 @@ impl Replication {
                 report.health = VolumeHealth::Unavailable(problem);
             }
         }
+    }
+
+    /// True if a volume's mirror runs here, and does not serve or waits for a replica to be dropped.
+    pub(crate) fn is_mirror_stalled(&self, id: VolumeId) -> bool {
+        let paths = self.paths.borrow();
+        let mirror = paths.get(&id).and_then(Path::mirror);
+        mirror.is_some_and(|mirror| mirror.phase() != MirrorPhase::Serving || mirror.awaits_drop())
     }
 
     /// Epoch and scrubber of a volume's mirror, while that serves here.

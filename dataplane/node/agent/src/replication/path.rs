@@ -99,7 +99,7 @@ impl Path {
 
     /// Applies a desired state that has been stored.
     pub(super) fn set_spec(&mut self, context: &PathContext, spec: ReplicaSpec<'_>) {
-        if *self.spec.borrow() == *spec.volume {
+        if self.has_spec(spec.volume) {
             return;
         }
         let before = self.spec.replace(spec.volume.clone());
@@ -115,6 +115,11 @@ impl Path {
         if let Some(target) = &mut open.target {
             target.update(spec);
         }
+    }
+
+    /// True if the path has been given this desired state.
+    pub(super) fn has_spec(&self, volume: &DesiredVolume) -> bool {
+        *self.spec.borrow() == *volume
     }
 
     /// Passes a newer in-sync set on to the mirror.
@@ -169,7 +174,7 @@ impl Path {
     /// Stops the mirror, if one runs. The next one needs a new epoch.
     pub(super) fn stop_mirror(&mut self, context: &PathContext) {
         if let Some(mirror) = self.depose(context) {
-            self.closing = Some(context.node.spawn(mirror.stop()));
+            self.closing = Some(context.node.spawn(self.id, mirror.stop()));
         }
     }
 
@@ -199,7 +204,7 @@ impl Path {
         let (volume, withdrawal) = (self.id, context.node.exports.withdraw(self.id, reason));
         context.node.layers.release(volume, Site::Mirror);
         self.stage = Stage::Closed;
-        self.closing = Some(context.node.spawn(async move {
+        self.closing = Some(context.node.spawn(volume, async move {
             join(earlier, stop).await;
             if let Err(problem) = withdrawal.await {
                 tracing::warn!(%volume, "cannot withdraw a path: {}", problem.message);
@@ -326,7 +331,7 @@ impl Target {
         device: &Arc<MirrorDevice>,
         dialer: NodeDialer,
     ) -> Self {
-        let (epoch, changed) = (spec.volume.epoch, Rc::clone(&context.node.changed));
+        let (id, epoch, changed) = (spec.volume.id, spec.volume.epoch, Rc::clone(&context.node.changed));
         tracing::info!(volume = %spec.volume.id, %epoch, "starting the mirror");
         let setup = MirrorSetup {
             device: Arc::clone(device),
@@ -334,7 +339,7 @@ impl Target {
             epoch,
             settings: context.settings.for_volume(spec.volume.thin),
             limiter: Rc::clone(&context.limiter),
-            changed: Box::new(move || changed.ring()),
+            changed: Box::new(move || changed.ring_for(id)),
         };
         let mirror = Mirror::start(&context.node.handle, setup, spec.replication);
         if spec.volume.policy.checksums {
@@ -389,7 +394,7 @@ impl Target {
             self.attached_revision = revision;
         } else if self.drain.as_ref().is_none_or(Task::is_done) {
             let exports = Rc::clone(exports);
-            self.drain = Some(context.node.spawn(async move { exports.drain(id).await }));
+            self.drain = Some(context.node.spawn(id, async move { exports.drain(id).await }));
         }
         Ok(())
     }

@@ -25,6 +25,7 @@ use super::progress::PROGRESS_INTERVAL;
 use super::spec::ReplicaSpec;
 use crate::backoff::Backoff;
 use crate::pools::stops_rebuilds;
+use crate::scope::Scope;
 use crate::volumes::new_snapshot;
 
 /// Copies that a node runs at a time; further ones wait.
@@ -121,9 +122,11 @@ impl SnapshotCopies {
         running.len() < RUNNING_MAX && running.values().all(|other| other.source != spec.source())
     }
 
-    /// Starts and cancels copies. Returns the time of the next retry.
-    pub(super) fn reconcile(self: &Rc<Self>, desired: &DesiredNode) -> Instant {
-        let specs = desired.volumes.iter().filter_map(ReplicaSpec::of);
+    /// Starts and cancels copies. Returns the time of the next retry. A snapshot that is to be copied is
+    /// never steady, so every scope has it.
+    pub(super) fn reconcile(self: &Rc<Self>, scope: &Scope) -> Instant {
+        let desired: &DesiredNode = scope.desired();
+        let specs = scope.volumes().filter_map(ReplicaSpec::of);
         let mut specs: Vec<_> = specs.filter(|spec| spec.is_to_copy()).collect();
         specs.sort_by_cached_key(|spec| earlier(*spec, desired).len());
         let is_desired = |id: &VolumeId| specs.iter().any(|spec| spec.volume.id == *id);
@@ -206,7 +209,7 @@ impl SnapshotCopies {
         let others: Vec<_> = others
             .filter_map(|other| Some((other.node.clone(), spec.remote(other, &self.node.exports)?)))
             .collect();
-        drop(self.node.spawn(async move {
+        drop(self.node.spawn(id, async move {
             let copied = attempt.run(remote, others, copy).await;
             attempt.running.cancel();
             if attempt.is_out_of_room()

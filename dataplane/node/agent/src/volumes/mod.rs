@@ -27,6 +27,7 @@ use self::trash::Trash;
 pub(crate) use self::trash::restore_from_trash;
 use crate::jobs::ReconcileError;
 use crate::layers::{Layers, Site};
+use crate::scope::Marks;
 
 /// Volume that exists, and is exported if it should be.
 pub(crate) struct Provisioned {
@@ -61,6 +62,8 @@ impl VolumeEntry {
 pub(crate) struct Volumes {
     exports: Rc<Exports>,
     layers: Rc<Layers>,
+    /// Marks for the entries that stop being applied, whose jobs the next pass must find.
+    changed: Rc<Marks>,
     entries: RefCell<BTreeMap<VolumeId, VolumeEntry>>,
     /// Generations of the tombstones that have been carried out.
     deleted: RefCell<BTreeMap<VolumeId, Generation>>,
@@ -68,9 +71,9 @@ pub(crate) struct Volumes {
 }
 
 impl Volumes {
-    pub(crate) fn new(exports: Rc<Exports>, layers: Rc<Layers>) -> Self {
+    pub(crate) fn new(exports: Rc<Exports>, layers: Rc<Layers>, changed: Rc<Marks>) -> Self {
         let (entries, deleted, trash) = Default::default();
-        Self { exports, layers, entries, deleted, trash }
+        Self { exports, layers, changed, entries, deleted, trash }
     }
 
     /// State of a volume. The caller must not hold it across a call that changes volumes.
@@ -122,6 +125,7 @@ impl Volumes {
     pub(crate) fn mark_replica_closed(&self, id: VolumeId) {
         if let Some(entry) = self.entries.borrow_mut().get_mut(&id).filter(|entry| entry.replicated) {
             (entry.exported, entry.applied) = (false, None);
+            self.changed.mark(id);
         }
     }
 
@@ -129,6 +133,7 @@ impl Volumes {
     pub(crate) fn invalidate(&self, id: VolumeId) {
         if let Some(entry) = self.entries.borrow_mut().get_mut(&id) {
             entry.applied = None;
+            self.changed.mark(id);
         }
     }
 
@@ -184,6 +189,7 @@ impl Volumes {
         self.exports.reservations().forget(id);
         if let Some(entry) = self.entries.borrow_mut().get_mut(&id) {
             (entry.exported, entry.applied) = (false, None);
+            self.changed.mark(id);
         }
         Ok(())
     }

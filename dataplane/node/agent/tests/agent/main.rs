@@ -15,6 +15,7 @@ mod foreign_pools;
 mod guest;
 mod imports;
 mod iscsi;
+mod keyed;
 mod layers;
 mod limits;
 mod links;

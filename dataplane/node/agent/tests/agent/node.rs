@@ -53,6 +53,8 @@ pub(crate) struct Node {
     pub(crate) allocated: Cell<u64>,
     /// Passes of the reconciler.
     pub(crate) passes: Cell<u32>,
+    /// Reports of single volumes that the reconciler has built.
+    pub(crate) visits: Cell<u32>,
     pub(crate) reports: RefCell<Vec<NodeReport>>,
     pub(crate) reservations: RefCell<Option<Arc<dyn ReservationStore>>>,
     /// Exporters beside the node's own.
@@ -172,6 +174,7 @@ impl Exporter for Port {
     }
 
     fn refused_host(&self, volume: VolumeId) -> Option<String> {
+        self.0.visits.update(|visits| visits + 1);
         self.0.refused.borrow().get(&volume).cloned()
     }
 

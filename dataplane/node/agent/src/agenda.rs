@@ -1,0 +1,147 @@
+//! Choice of the entries that a pass visits (docs/decisions/0350-keyed-passes.md).
+//!
+//! A keyed pass leaves out an entry only if the entry is steady, has no mark, and is as in the last desired
+//! state. A steady entry is in service as desired, and waits for nothing. Any other entry is visited in every
+//! pass, so an entry that waits for a snapshot, a copy, a layer or a fence needs no wake-up of its own.
+//!
+//! A fault of a pool, or a job of a pool or listener, may concern any entry. Passes are whole while that
+//! lasts, and once more after it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use basalt_desired::{
+    Content, DesiredNode, DesiredVolume, IntegrityReport, MirrorPhase, MirrorReport, NodeReport, ReplicaRole,
+    VolumeHealth, VolumeReport,
+};
+use basalt_ids::VolumeId;
+
+use crate::node::Node;
+use crate::replication::ReplicaSpec;
+use crate::report;
+use crate::scope::Scope;
+
+/// Memory of the reconciler from one pass to the next.
+#[derive(Default)]
+pub(crate) struct Agenda {
+    /// Desired state of the last pass.
+    desired: Option<Rc<DesiredNode>>,
+    /// Index of each volume in that state.
+    indexes: BTreeMap<VolumeId, usize>,
+    /// Entries that were not steady in the last pass.
+    unsteady: BTreeSet<VolumeId>,
+    was_node_steady: bool,
+}
+
+impl Agenda {
+    /// Begins a pass. Returns `None` before the first desired state.
+    pub(crate) fn begin(&mut self, node: &Node) -> Option<Scope> {
+        let (marked, desired) = (node.changed.take(), node.desired.current()?);
+        let mut ids = std::mem::take(&mut self.unsteady);
+        ids.extend(self.adopt(&desired));
+        let Some(marked) = marked.filter(|_| self.was_node_steady && node.is_steady()) else {
+            return Some(Scope::whole(&desired));
+        };
+        ids.extend(marked);
+        Some(Scope::keyed(&desired, ids, |id| self.indexes.get(id).copied()))
+    }
+
+    /// Ends a pass, and brings the `last` report up to date. Returns true if that has changed.
+    pub(crate) fn end(&mut self, node: &Node, mut scope: Option<Scope>, last: &mut NodeReport) -> bool {
+        let mut report = report::observe(node, scope.as_mut());
+        let (visited, mut volumes) = (std::mem::take(&mut report.volumes), std::mem::take(&mut last.volumes));
+        let mut has_changed = *last != report;
+        self.was_node_steady = node.is_steady();
+        if let Some(scope) = &scope {
+            let unsteady = scope.volumes().zip(&visited).filter(|(it, seen)| !is_steady(node, it, seen));
+            self.unsteady = unsteady.map(|(volume, _)| volume.id).collect();
+            has_changed |= self.merge(scope.desired(), &mut volumes, visited);
+            has_changed |= report::update_allocated(node, &mut volumes);
+            if cfg!(debug_assertions) {
+                report::assert_nothing_missed(node, scope, &volumes);
+            }
+        }
+        *last = NodeReport { volumes, ..report };
+        has_changed
+    }
+
+    /// Takes the desired state of a pass. Returns the ids that it has added, changed or dropped.
+    fn adopt(&mut self, desired: &Rc<DesiredNode>) -> Vec<VolumeId> {
+        let before = self.desired.replace(Rc::clone(desired));
+        if before.as_ref().is_some_and(|before| Rc::ptr_eq(before, desired)) {
+            return Vec::new();
+        }
+        let indexes = desired.volumes.iter().map(|volume| volume.id).zip(0_usize..).collect();
+        let mut known = std::mem::replace(&mut self.indexes, indexes);
+        let mut changed = Vec::new();
+        for volume in &desired.volumes {
+            let was = known.remove(&volume.id).zip(before.as_ref()).map(|(at, state)| &state.volumes[at]);
+            if was != Some(volume) {
+                changed.push(volume.id);
+            }
+        }
+        changed.extend(known.into_keys());
+        changed
+    }
+
+    /// Puts the reports of the visited entries among `all`. Returns true if that has changed.
+    fn merge(&self, desired: &DesiredNode, all: &mut Vec<VolumeReport>, visited: Vec<VolumeReport>) -> bool {
+        if !all.iter().map(|report| report.id).eq(desired.volumes.iter().map(|volume| volume.id)) {
+            let mut known: BTreeMap<_, _> = all.drain(..).map(|report| (report.id, report)).collect();
+            known.extend(visited.into_iter().map(|report| (report.id, report)));
+            all.extend(desired.volumes.iter().filter_map(|volume| known.remove(&volume.id)));
+            return true;
+        }
+        let mut has_changed = false;
+        for report in visited {
+            let known = &mut all[self.indexes[&report.id]];
+            has_changed |= *known != report;
+            *known = report;
+        }
+        has_changed
+    }
+}
+
+/// True if an entry is in service as desired, and waits for nothing.
+fn is_steady(node: &Node, volume: &DesiredVolume, report: &VolumeReport) -> bool {
+    // No event tells of a snapshot that its pool has expended or converted, nor of a later epoch, which
+    // changes what an iSCSI path says about its peers.
+    let is_polled = volume.gives_way()
+        || matches!(volume.content, Content::Imported { .. })
+        || volume.policy.iscsi
+        || !report.portals.is_empty();
+    let is_verified = |integrity: &IntegrityReport| {
+        (integrity.unverified, integrity.bad, integrity.scrub_percent) == (Some(0), 0, None)
+            && volume.policy.scrub_request.is_none_or(|request| request == integrity.scrubbed_request)
+    };
+    !is_polled
+        && report.health == VolumeHealth::Online
+        && report.shortfall.is_none()
+        && report.refused_host.is_none()
+        && node.volumes.is_applied(volume)
+        && !node.jobs.is_busy(volume.id)
+        && (!volume.policy.checksums || report.integrity.as_ref().is_some_and(is_verified))
+        && ReplicaSpec::of(volume).is_none_or(|spec| is_replica_steady(spec, report))
+}
+
+fn is_replica_steady(spec: ReplicaSpec<'_>, report: &VolumeReport) -> bool {
+    let Some(replica) = report.replica.as_ref().filter(|_| spec.is_in_sync()) else { return false };
+    if spec.source().is_some() {
+        return true;
+    }
+    let serves = |mirror: &MirrorReport| {
+        mirror.phase == MirrorPhase::Serving
+            && mirror.request.is_none()
+            && mirror.rebuilds.is_empty()
+            && mirror.failures.is_empty()
+            && report.attached_revision == spec.volume.attached.revision
+    };
+    spec.replication.target.is_some()
+        && spec.replication.snapshots_to_take.is_empty()
+        && spec.replication.replicas.iter().all(|other| other.role != ReplicaRole::Rebuilding)
+        && !report.paths.is_empty()
+        && replica.silent_target.is_none()
+        && replica.silent_hosts.is_empty()
+        && replica.stored.is_none()
+        && replica.mirror.as_ref().is_none_or(serves)
+}

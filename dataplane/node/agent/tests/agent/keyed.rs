@@ -1,0 +1,86 @@
+//! Entries that the reconciler visits for an operation, beside few and beside many others.
+
+use std::time::Duration;
+
+use basalt_agent::{AgentConfig, AttachedHost, DesiredNode, DesiredVolume, VolumeHealth};
+
+use crate::node::{Node, desired, settled, tombstone, wanted};
+use crate::snapshots::snapshot;
+use crate::support::{MIB, run, volume_id};
+
+fn thin(number: u8) -> DesiredVolume {
+    DesiredVolume { thin: true, ..wanted(number, MIB) }
+}
+
+/// Settings with which a node of any size sweeps as rarely as a large one.
+fn large() -> AgentConfig {
+    AgentConfig { rest_per_volume: Duration::from_secs(5), ..AgentConfig::default() }
+}
+
+/// Visits for a create, an attach, a snapshot and a delete.
+fn visits_beside(others: u8) -> Vec<u32> {
+    run(1, move |handle| async move {
+        let node = Node::with_disk("/disk", 256 * MIB);
+        let agent = node.start_with(&handle, large()).await;
+        let mut state = DesiredNode { volumes: (10..10 + others).map(thin).collect(), ..desired(1) };
+        agent.apply(state.clone()).await.unwrap();
+        settled(&handle, &agent).await;
+        let operations: [fn(&mut DesiredNode); 4] = [
+            |state| state.volumes.insert(0, thin(1)),
+            |state| {
+                let nqn = "nqn.2026-01.example:host".to_owned();
+                state.volumes[0].attached.hosts.push(AttachedHost { nqn, id: [1; 16], read_only: false });
+                state.volumes[0].attached.revision = Some(1);
+            },
+            |state| state.volumes.push(snapshot(2, 1)),
+            |state| {
+                state.volumes.pop();
+                state.tombstones.push(tombstone(2, 2));
+            },
+        ];
+        let mut visits = Vec::new();
+        for operation in operations {
+            // The operation begins right after the sweep that finds nothing new, so no sweep is counted.
+            handle.sleep(Duration::from_secs(30)).await;
+            node.visits.set(0);
+            while node.visits.get() == 0 {
+                handle.sleep(Duration::from_millis(10)).await;
+            }
+            node.visits.set(0);
+            operation(&mut state);
+            state.revision.index += 1;
+            agent.apply(state.clone()).await.unwrap();
+            let report = settled(&handle, &agent).await;
+            visits.push(node.visits.get());
+            assert!(report.volumes.iter().map(|it| it.id).eq(state.volumes.iter().map(|it| it.id)));
+            assert!(report.volumes.iter().all(|it| it.health == VolumeHealth::Online), "{report:?}");
+            assert_eq!(report.deleted.len(), state.tombstones.len());
+        }
+        visits
+    })
+}
+
+#[test]
+fn an_operation_visits_only_its_own_entry() {
+    let (few, many) = (visits_beside(10), visits_beside(100));
+    assert_eq!(few, many);
+    assert!(few.iter().all(|visits| *visits < 10), "{few:?}");
+}
+
+#[test]
+fn a_stream_of_changes_does_not_put_off_the_sweep() {
+    run(2, |handle| async move {
+        let node = Node::with_disk("/disk", 64 * MIB);
+        let agent = node.start_with(&handle, large()).await;
+        let state = |index| DesiredNode { volumes: vec![thin(1)], ..desired(index) };
+        agent.apply(state(1)).await.unwrap();
+        settled(&handle, &agent).await;
+        handle.sleep(Duration::from_secs(10)).await;
+        node.refused.borrow_mut().insert(volume_id(1), "stranger".to_owned());
+        for index in 2..66 {
+            agent.apply(state(index)).await.unwrap();
+            handle.sleep(Duration::from_millis(100)).await;
+        }
+        assert_eq!(agent.report().volumes[0].refused_host.as_deref(), Some("stranger"));
+    });
+}
