@@ -19,6 +19,11 @@ impl Notify {
         }
     }
 
+    /// Consumes a ring. Returns false if there was none.
+    pub(crate) fn take_ring(&self) -> bool {
+        self.rung.take()
+    }
+
     /// Waits for a ring.
     pub(crate) async fn wait(&self) {
         std::future::poll_fn(|context| self.poll(context)).await;
@@ -26,7 +31,7 @@ impl Notify {
 
     /// Ready if it was rung since the last poll.
     pub(crate) fn poll(&self, context: &mut Context<'_>) -> Poll<()> {
-        if self.rung.replace(false) {
+        if self.take_ring() {
             return Poll::Ready(());
         }
         *self.waiting.borrow_mut() = Some(context.waker().clone());

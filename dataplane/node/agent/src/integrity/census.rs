@@ -21,7 +21,7 @@ const RECOUNT_MIN: Duration = Duration::from_secs(1);
 /// Length of the pause after a census, in lengths of that census.
 const PAUSE_FACTOR: u32 = 16;
 
-/// Runs until it is aborted.
+/// Runs until it is aborted, or until a snapshot is clean and no other census is asked for.
 pub(super) async fn run(copy: Rc<LocalCopy>) {
     let handle = &copy.shared.node.handle;
     while let Err(error) = enable(&copy).await {
@@ -54,10 +54,12 @@ pub(super) async fn run(copy: Rc<LocalCopy>) {
         has_warned = has_warned || warn_of_adoption(&copy, counted.adopted);
         publish(&copy, counted);
         handle.sleep((handle.now().since(began) * PAUSE_FACTOR).min(copy.shared.settings.poll)).await;
-        if is_clean {
-            copy.census_doorbell.wait().await;
-        } else {
+        if !is_clean {
             handle.timeout(recount, copy.census_doorbell.wait()).await;
+        } else if !copy.is_snapshot() {
+            copy.census_doorbell.wait().await;
+        } else if !copy.census_doorbell.take_ring() {
+            return;
         }
     }
 }

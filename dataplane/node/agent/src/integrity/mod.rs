@@ -4,7 +4,7 @@
 //! the checksums, and then counts the copy's bad and unverified blocks for the report (`census`). The other
 //! settles suspect blocks and runs full scrubs (`scrub`), through the mirror or on the local copy (`source`).
 //! A replica whose mirror runs on another node has no such task. Backups and restores have their snapshot
-//! repaired first (`copies`).
+//! repaired first (`copies`). An idle snapshot has no task: a pass starts one when there is work.
 //!
 //! No job waits for these tasks. They are aborted when the copy leaves the desired state, its pool closes or
 //! the agent stops. They never ring the reconciler, whose sweeps find their results.
@@ -160,6 +160,7 @@ impl Integrity {
                     polls,
                 );
             }
+            entry.resume_census();
             self.entries.borrow_mut().insert(volume.id, entry);
         }
         before.into_values().for_each(Entry::abort);
@@ -215,10 +216,12 @@ impl Entry {
         });
         let (epoch, mirror) = mirror.unzip();
         let is_wanted = (is_local || mirror.is_some()) && self.copy.device.has_checksums();
-        if let Some((_, task)) = self.scrub.take_if(|(used, _)| !is_wanted || *used != epoch) {
+        if let Some((_, task)) =
+            self.scrub.take_if(|(used, task)| !is_wanted || *used != epoch || task.is_done())
+        {
             task.abort();
         }
-        if is_wanted && self.scrub.is_none() {
+        if is_wanted && self.scrub.is_none() && !scrub::is_idle(&self.copy) {
             let task = self.copy.shared.node.handle.spawn(scrub::run(Rc::clone(&self.copy), mirror));
             self.scrub = Some((epoch, task));
         }
@@ -243,6 +246,13 @@ impl Entry {
         }
     }
 
+    /// Starts the census of a snapshot again if its task has ended, and another census is asked for.
+    fn resume_census(&mut self) {
+        if self.census.as_ref().is_some_and(Task::is_done) && self.copy.census_doorbell.take_ring() {
+            self.census = Some(self.copy.shared.node.handle.spawn(census::run(Rc::clone(&self.copy))));
+        }
+    }
+
     fn stop(&mut self) {
         let scrub = self.scrub.take().map(|(_, task)| task);
         self.census.take().into_iter().chain(scrub).for_each(Task::abort);
@@ -258,6 +268,10 @@ impl LocalCopy {
     fn record(&self) -> Option<ScrubRecord> {
         let VolumeStatus::Ready(record, _) = self.pool.volume(self.id)? else { return None };
         Some(record.scrub)
+    }
+
+    fn is_snapshot(&self) -> bool {
+        self.spec.borrow().content.is_snapshot()
     }
 
     fn set_spec(&self, volume: &DesiredVolume) {

@@ -15,9 +15,9 @@ use basalt_mirror::Scrubber;
 use basalt_replica_wire::{CallError, ScrubRecord, ScrubRun};
 use futures::future::{Either, select};
 
-use super::LocalCopy;
 use super::slots::{Priority, Slot};
 use super::source::{Blocks, Pass, Source, in_time};
+use super::{LocalCopy, census};
 use crate::backoff::Backoff;
 use crate::replication::ReplicaSpec;
 
@@ -30,7 +30,7 @@ const LOST_POLLS_MAX: u32 = 8;
 /// Instants within one interval to which the polls of all volumes are aligned, so that they share wake-ups.
 const BEATS_PER_POLL: u32 = 30;
 
-/// Runs until it is aborted.
+/// Runs until it is aborted, or until the copy [is idle](is_idle).
 pub(super) async fn run(copy: Rc<LocalCopy>, mirror: Option<Scrubber>) {
     let handle = &copy.shared.node.handle;
     let backoff = Backoff { handle: handle.clone(), min: RETRY_MIN, max: copy.shared.settings.poll };
@@ -51,7 +51,7 @@ pub(super) async fn run(copy: Rc<LocalCopy>, mirror: Option<Scrubber>) {
         settle_polls: 1,
         failures: 0,
     };
-    loop {
+    while scrubs.settling.is_some() || scrubs.stored != scrubs.record || !is_idle(&copy) {
         let Err(error) = scrubs.advance().await else {
             continue;
         };
@@ -61,6 +61,18 @@ pub(super) async fn run(copy: Rc<LocalCopy>, mirror: Option<Scrubber>) {
         }
         handle.sleep_until(backoff.retry_at(scrubs.failures)).await;
     }
+}
+
+/// True for a snapshot that has no suspects, and for which no scrub is due. No host writes a snapshot, so
+/// only a census finds new suspects.
+pub(super) fn is_idle(copy: &LocalCopy) -> bool {
+    let is_at_rest = |record: ScrubRecord| {
+        record.since != 0 && due(&record, &copy.spec.borrow().policy, wall_clock(copy)).is_none()
+    };
+    copy.is_snapshot()
+        && census::is_clean(&copy.counted.borrow())
+        && !copy.settles_now.get()
+        && copy.record().is_some_and(is_at_rest)
 }
 
 struct Scrubs<'a> {
@@ -86,7 +98,7 @@ impl Scrubs<'_> {
         let copy = self.copy;
         let (shared, handle) = (&copy.shared, &copy.shared.node.handle);
         if self.record.since == 0 {
-            self.record.since = self.wall_clock();
+            self.record.since = wall_clock(self.copy);
         }
         if self.settling.is_none() && (copy.settles_now.take() || self.settle_at <= handle.now()) {
             self.settling = Some(Pass::default());
@@ -95,7 +107,7 @@ impl Scrubs<'_> {
             self.settle(pass).await?;
         }
         self.store().await?;
-        let priority = due(&self.record, &copy.spec.borrow().policy, self.wall_clock());
+        let priority = due(&self.record, &copy.spec.borrow().policy, wall_clock(self.copy));
         let rank = priority.map(|priority| (priority, self.scrubbed_at, copy.id));
         let slot = pin!(async move {
             match rank {
@@ -156,7 +168,7 @@ impl Scrubs<'_> {
         self.scrubbed_at = self.copy.shared.node.handle.now();
         if self.record.running.time == 0 {
             let request = self.copy.spec.borrow().policy.scrub_request.unwrap_or(self.record.last.request);
-            self.record.running = ScrubRun { time: self.wall_clock(), request, ..ScrubRun::default() };
+            self.record.running = ScrubRun { time: wall_clock(self.copy), request, ..ScrubRun::default() };
             self.store().await?;
         }
         let mut pass = Pass { position: self.record.position, ..Pass::default() };
@@ -165,7 +177,7 @@ impl Scrubs<'_> {
         self.record.running.repaired += pass.total.repaired;
         self.record.running.conflicts += pass.total.conflicts;
         if walked? {
-            let last = ScrubRun { time: self.wall_clock(), ..self.record.running };
+            let last = ScrubRun { time: wall_clock(self.copy), ..self.record.running };
             tracing::info!(volume = %self.copy.id, last.repaired, last.conflicts, "a scrub has ended");
             self.record = ScrubRecord { since: self.record.since, last, ..ScrubRecord::default() };
         }
@@ -198,11 +210,11 @@ impl Scrubs<'_> {
     fn source(&self) -> Result<Source<'_>, CallError> {
         Source::new(self.copy, self.mirror.as_ref(), self.failures)
     }
+}
 
-    /// Seconds since 1970; never 0, which a record takes for no time.
-    fn wall_clock(&self) -> u64 {
-        (self.copy.shared.settings.wall_clock)(self.copy.shared.node.handle.now()).max(1)
-    }
+/// Seconds since 1970; never 0, which a record takes for no time.
+fn wall_clock(copy: &LocalCopy) -> u64 {
+    (copy.shared.settings.wall_clock)(copy.shared.node.handle.now()).max(1)
 }
 
 /// Priority of the full scrub that is due at `now`, if one is.

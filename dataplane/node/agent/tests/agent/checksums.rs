@@ -16,6 +16,7 @@ use basalt_lvol::VolumeStatus;
 use basalt_nvme_wire::Status;
 use basalt_nvmf_host::{Data, IoCommand};
 use basalt_reactor::Handle;
+use basalt_reactor::sim::WorldOptions;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use crate::cluster::{Cluster, HOST, one_block, replication};
@@ -230,6 +231,32 @@ fn take_snapshot(cluster: &mut Cluster, nodes: usize) {
     cluster.volumes[1] = held(ReplicaRole::InSync);
     cluster.send();
     cluster.until(|cluster| (0..nodes).all(|node| cluster.is_online(node, 2)));
+}
+
+#[test]
+fn idle_snapshots_have_no_tasks_until_a_scrub_is_due() {
+    let polls = |snapshots: u8| {
+        let nodes = (0..HOST).map(|_| Node::with_disk("/disk", 64 * MIB)).collect();
+        let mut cluster = Cluster::of(nodes, WorldOptions::default(), slow(), 32 << 20);
+        cluster.volumes[0].policy.checksums = true;
+        cluster.send();
+        cluster.until(|cluster| cluster.is_online(0, 1));
+        cluster.volumes.extend((2..2 + snapshots).map(|number| checked(snapshot(number, 1), None)));
+        cluster.send();
+        cluster.pass(30);
+        cluster.polls = 0;
+        cluster.pass(30);
+        let polls = cluster.polls;
+        cluster.volumes[1].policy.scrub_request = Some(9);
+        cluster.send();
+        cluster.until(|cluster| {
+            cluster.report(0, 2).and_then(|it| it.integrity).is_some_and(|it| it.scrubbed_request == 9)
+        });
+        polls
+    };
+    // A task for each snapshot would be polled each second.
+    let (few, many) = (polls(1), polls(21));
+    assert!(many < few + 100, "{few} and {many}");
 }
 
 #[test]

@@ -57,6 +57,8 @@ pub(crate) struct Cluster {
     /// Socket and RDMA device of each daemon.
     pub(crate) listening: BTreeMap<usize, Socket>,
     pub(crate) rdma: BTreeMap<usize, (Arc<FakeProvider>, RdmaMeter)>,
+    /// Polls of tasks, on all machines.
+    pub(crate) polls: usize,
     config: AgentConfig,
     buffer_bytes: usize,
     revision: u64,
@@ -135,6 +137,7 @@ impl Cluster {
             config,
             buffer_bytes,
             revision: 0,
+            polls: 0,
         };
         cluster.boot(HOST);
         (0..HOST).for_each(|node| cluster.start(node));
@@ -328,6 +331,7 @@ impl Cluster {
         let end = self.world.now() + Duration::from_secs(60);
         for _ in 0..200_000 {
             let turns: Vec<_> = self.reactors.values_mut().map(Reactor::turn).collect();
+            self.polls += turns.iter().map(|turn| turn.tasks).sum::<usize>();
             if turns.iter().any(|turn| turn.progress == Progress::Busy) || self.commit() {
                 continue;
             }
