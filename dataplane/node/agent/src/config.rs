@@ -15,7 +15,7 @@ pub struct AgentConfig {
     pub retry_min: Duration,
     /// Longest delay before a retry.
     pub retry_max: Duration,
-    /// Time for each volume by which a node may put off its next pass over all of them.
+    /// Time for each volume by which an idle node may put off its next pass over all of them.
     pub rest_per_volume: Duration,
     /// Settings of the scrub of open pools' metadata.
     pub scrub: ScrubSettings,

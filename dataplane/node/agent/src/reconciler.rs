@@ -67,8 +67,8 @@ impl Reconciler {
             if is_whole {
                 last_rest = None;
             }
-            let rest = last_rest.get_or_insert_with(|| Rest::begin(node, self.idle_time(is_idle)));
-            rest.resume(node, &self.last_report.borrow(), wake_at, is_idle);
+            let rest = last_rest.get_or_insert_with(|| self.begin_rest());
+            rest.resume(wake_at, is_idle);
             if node.stopped.get() && running.is_empty() {
                 return;
             }
@@ -122,10 +122,11 @@ impl Reconciler {
         next
     }
 
-    /// Time until the sweep that follows a whole pass.
-    fn idle_time(&self, is_idle: bool) -> Duration {
-        let volumes = if is_idle { self.last_report.borrow().volumes.len() } else { 0 };
-        self.rest_per_volume.saturating_mul(volumes.try_into().unwrap_or(u32::MAX))
+    /// Begins the rest that follows a whole pass.
+    fn begin_rest(&self) -> Rest {
+        let report = self.last_report.borrow();
+        let volumes = u32::try_from(report.volumes.len()).unwrap_or(u32::MAX);
+        Rest::begin(&self.node, &report, self.rest_per_volume.saturating_mul(volumes))
     }
 
     /// Ends a pass. Returns true if the report has changed.

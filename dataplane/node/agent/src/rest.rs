@@ -1,9 +1,9 @@
 //! Rest of the reconciler between two passes, and the time of the next sweep.
 //!
 //! The sweep is a whole pass, which finds the news for which no event exists. It follows a poll of the disks:
-//! every poll on a node with few volumes, and every few seconds on a node with many. The other polls make a
-//! cheap check of pools, mirrors and hosts, and start a keyed pass if the node is not idle. The timer for
-//! silent targets starts a whole pass only if one has become silent.
+//! every poll on a node that has few volumes, requests or changes, and every few seconds on an idle node with
+//! many volumes. The other polls make a cheap check of pools, mirrors and hosts. The timer for silent targets
+//! starts a whole pass only if one has become silent.
 
 use std::time::Duration;
 
@@ -23,27 +23,29 @@ pub(crate) struct Rest {
     deadline: Instant,
     next_poll: Instant,
     sweep_at: Instant,
-    /// Requests of the disks at the last pass; `None` if the next poll starts a pass in any case.
-    disk_requests: Option<u64>,
+    /// Requests of the disks at the last whole pass. Any later one may have found a bad block.
+    disk_requests: u64,
 }
 
 impl Rest {
-    /// Begins a rest after a whole pass. Polls need no sweep for `idle`.
-    pub(crate) fn begin(node: &Node, idle: Duration) -> Self {
+    /// Begins a rest after a whole pass. Polls need no sweep for `idle`, if the node stays idle.
+    pub(crate) fn begin(node: &Node, report: &NodeReport, idle: Duration) -> Self {
         let began = node.handle.now();
         Self {
             began,
             deadline: Instant::FAR_FUTURE,
             next_poll: node.pools.poll_disks(),
             sweep_at: began + idle.min(IDLE_MAX),
-            disk_requests: None,
+            disk_requests: disk_requests(node, report),
         }
     }
 
     /// Records the end of any pass. Keyed passes put off neither the poll nor the sweep.
-    pub(crate) fn resume(&mut self, node: &Node, report: &NodeReport, deadline: Instant, is_idle: bool) {
+    pub(crate) fn resume(&mut self, deadline: Instant, is_idle: bool) {
         self.deadline = deadline;
-        self.disk_requests = is_idle.then(|| disk_requests(node, report));
+        if !is_idle {
+            self.sweep_at = self.began;
+        }
     }
 
     /// Returns the time of the next check. Returns `None` if a pass is due, and marks its entries.
@@ -63,11 +65,13 @@ impl Rest {
     /// Polls the disks and the hosts, and marks what has changed. Returns true if a pass is due.
     fn poll(&mut self, node: &Node, report: &NodeReport) -> bool {
         self.next_poll = node.pools.poll_disks();
-        if node.desired.current().is_none_or(|desired| report::pools(node, &desired) != report.pools) {
+        if disk_requests(node, report) != self.disk_requests
+            || node.desired.current().is_none_or(|desired| report::pools(node, &desired) != report.pools)
+        {
             node.changed.mark_all();
             return true;
         }
-        let mut is_due = self.disk_requests != Some(disk_requests(node, report));
+        let mut is_due = false;
         for volume in report.volumes.iter().filter(|volume| !is_calm(node, volume)) {
             node.changed.mark(volume.id);
             is_due = true;

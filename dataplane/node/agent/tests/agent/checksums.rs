@@ -96,6 +96,30 @@ fn a_scrub_names_bad_blocks_and_only_many_make_the_disk_suspected() {
 }
 
 #[test]
+fn a_node_with_many_volumes_reports_a_bad_block_promptly_during_io() {
+    run(7, |handle| async move {
+        let node = Rc::<Node>::default();
+        let disk = MeteredDevice::new(ram(64 * MIB), Arc::default());
+        node.disks.borrow_mut().insert("/disk".into(), Ok(Arc::new(disk)));
+        let config = AgentConfig { rest_per_volume: Duration::from_secs(5), ..AgentConfig::default() };
+        let agent = node.start_with(&handle, config).await;
+        apply(&agent, 1, checked(DesiredVolume { thin: true, ..wanted(1, MIB) }, None)).await;
+        integrity(&handle, &agent, |seen| seen.unverified == Some(0)).await;
+        let bytes = Bytes::open(&handle, &*node.device(volume_id(1)));
+        bytes.write(0, &vec![7; 1 << 16]).await.unwrap();
+        handle.sleep(Duration::from_secs(20)).await;
+        rot_block(&handle, &node, &agent, 1, 8192).await;
+        bytes.read(8192, 4096).await.unwrap_err();
+        // One sweep asks for a census, and the next one shows it.
+        for _ in 0..30 {
+            bytes.read(0, 4096).await.unwrap();
+            handle.sleep(Duration::from_millis(100)).await;
+        }
+        assert!(agent.report().volumes.remove(0).integrity.unwrap().found > 0);
+    });
+}
+
+#[test]
 fn an_existing_volume_gains_checksums_once_there_is_room_and_is_scrubbed_on_schedule() {
     run(2, |handle| async move {
         let (_node, agent) = filled(&handle, wanted(1, MIB), 1).await;

@@ -12,7 +12,7 @@ fn thin(number: u8) -> DesiredVolume {
     DesiredVolume { thin: true, ..wanted(number, MIB) }
 }
 
-/// Settings with which a node of any size sweeps as rarely as a large one.
+/// Settings with which a node of any size sweeps as rarely as a large one while it is idle.
 fn large() -> AgentConfig {
     AgentConfig { rest_per_volume: Duration::from_secs(5), ..AgentConfig::default() }
 }
@@ -77,7 +77,7 @@ fn a_stream_of_changes_does_not_put_off_the_sweep() {
         settled(&handle, &agent).await;
         handle.sleep(Duration::from_secs(10)).await;
         node.refused.borrow_mut().insert(volume_id(1), "stranger".to_owned());
-        for index in 2..66 {
+        for index in 2..14 {
             agent.apply(state(index)).await.unwrap();
             handle.sleep(Duration::from_millis(100)).await;
         }
