@@ -82,11 +82,10 @@ pub(crate) fn assert_nothing_missed(node: &Node, scope: &Scope, reports: &[Volum
         let (id, now) = (volume.id, volume_report(node, desired, volume, &endpoints));
         assert!(node.volumes.is_applied(volume), "a keyed pass has missed the job of {id}");
         assert!(node.replication.is_path_current(volume), "a keyed pass has missed the path of {id}");
-        assert_eq!(
-            (known.id, known.generation, known.size, &known.health, &known.shortfall),
-            (id, now.generation, now.size, &now.health, &now.shortfall),
-            "a keyed pass has missed a report"
-        );
+        let is_same = (known.id, known.generation, known.size, &known.health, &known.shortfall)
+            == (id, now.generation, now.size, &now.health, &now.shortfall);
+        // Another reactor may find a disk removed at any time. The next pass is whole then.
+        assert!(is_same || !node.is_steady(), "a keyed pass has left {known:?} instead of {now:?}");
     }
 }
 
