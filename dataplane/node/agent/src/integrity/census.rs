@@ -139,6 +139,10 @@ fn publish(copy: &LocalCopy, now: IntegrityReport) {
     if !is_clean(&now) && (is_worse || is_clean(&before)) {
         copy.settles_now.set(true);
         copy.scrub_doorbell.ring();
+        if copy.is_snapshot() {
+            // The snapshot may have been idle, and only a pass starts its task.
+            copy.shared.node.changed.ring_for(copy.id);
+        }
     }
     copy.counted.replace(now);
 }

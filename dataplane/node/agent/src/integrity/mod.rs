@@ -7,7 +7,7 @@
 //! repaired first (`copies`). An idle snapshot has no task: a pass starts one when there is work.
 //!
 //! No job waits for these tasks. They are aborted when the copy leaves the desired state, its pool closes or
-//! the agent stops. They never ring the reconciler, whose sweeps find their results.
+//! the agent stops. The reconciler's sweeps find their results.
 
 mod census;
 mod copies;
