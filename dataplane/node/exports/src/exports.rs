@@ -236,7 +236,8 @@ impl Exports {
         self.holds.borrow_mut().end(self.handle.precise_now(), token)
     }
 
-    /// Adds refused hosts, and warnings about cloned hosts, to the reports of all desired volumes.
+    /// Adds refused hosts, and warnings about cloned hosts, to reports. Forgets those of all other
+    /// volumes, so `reports` must include each volume whose last report had one.
     pub fn report_hosts(&self, reports: &mut [VolumeReport]) {
         let (mut refusals, mut clones, now) =
             (self.refusals.borrow_mut(), self.clones.borrow_mut(), self.handle.now());
