@@ -43,7 +43,7 @@ pub struct NodeRules {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct DiskRule {
-    /// True if disks are claimed. A change restarts the daemons one by one. Pools stay when it is turned off.
+    /// True if disks are claimed. A change restarts the daemons in turn. Pools stay when it is turned off.
     #[serde(default)]
     pub enabled: bool,
 

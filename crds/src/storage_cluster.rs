@@ -322,7 +322,7 @@ pub enum ClusterPhase {
     Ready,
     /// A pod is not ready, or the spec cannot be followed.
     Degraded,
-    /// Pods are restarted one by one.
+    /// Pods are restarted in turn.
     Upgrading,
     /// An upgrade is paused; it continues automatically once the cause is gone.
     Paused,
@@ -348,10 +348,13 @@ pub struct UpgradeStatus {
     /// Objects that had a problem before the upgrade began, for example `volume/data`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub known_problems: Vec<String>,
-    /// Component that was restarted last.
+    /// Nodes whose daemons restart together. Two or more are cordoned in the control plane.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub batch: Vec<String>,
+    /// Components that were restarted last, separated by commas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<String>,
-    /// Time of the last restart, or of the start of the upgrade.
+    /// Time of the last restart, or of the start of the batch or the upgrade.
     pub since: Time,
     /// Time since which the cluster has had no new problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]

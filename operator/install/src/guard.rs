@@ -31,7 +31,7 @@ const MARKS: [&str; 2] =
 /// Annotation of a Node that lists the marks that the operator has set.
 const MARKED: &str = "basalt.storage/marks";
 /// Taints that these two set instead of a cordon, before they evict a node's pods.
-const DRAIN_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
+pub(crate) const DRAIN_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
 
 /// Returns the name of a node's guard and of its budget.
 #[must_use]

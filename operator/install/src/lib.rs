@@ -35,9 +35,10 @@ pub use handover::ReplicatedVolume;
 pub use local_volumes::LocalVolume;
 pub use members::{MEMBERS_ANNOTATION, endpoints};
 pub use nodes::{MachinesView, Memory, NodeAction, Timers};
-pub use observed::{ControlView, Machine, Observed, Problems};
+pub use observed::{ControlView, CordonView, Detail, Machine, Observed, Problems};
 pub use plan::{Action, Plan, failed, plan};
 pub use sizing::states_cores;
+pub use upgrade::batch::upgrade_cordons;
 pub use upgrade::recent_restart;
 pub use workloads::{Holder, RELEASE, SELECTOR, member_of, metadata};
 

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 
-use crate::{MachinesView, Memory, ReplicatedVolume, scheduling};
+use crate::{MachinesView, Memory, ReplicatedVolume, guard, scheduling};
 
 /// Problem messages by subject, such as `volume/data`.
 pub type Problems = BTreeMap<String, String>;
@@ -65,6 +65,10 @@ pub struct ControlView {
     pub nodes: BTreeSet<String>,
     /// Running machines that count as down because of a drain.
     pub released: BTreeSet<String>,
+    /// Cordons by node. They are read before the volumes and snapshots.
+    pub cordons: BTreeMap<String, CordonView>,
+    /// Nodes that have a replica of the same volume or snapshot, by node.
+    pub peers: BTreeMap<String, BTreeSet<String>>,
     /// Names of the volumes whose guests lose them at a restart of the daemon, by its node.
     pub guests: BTreeMap<String, String>,
     /// Lost nodes, vacant disks and used member ids.
@@ -73,6 +77,27 @@ pub struct ControlView {
     pub problems: Problems,
     /// Volumes with more than one replica.
     pub replicated: Vec<ReplicatedVolume>,
+}
+
+/// Cordon in the control plane.
+#[derive(Clone, Debug)]
+pub struct CordonView {
+    /// Reason why the node must not stop; `None` if it is released.
+    pub obstacle: Option<String>,
+    /// True if the cordon has ended, and the node catches up.
+    pub is_returning: bool,
+}
+
+/// Lists that a [`ControlView`] is made from. Each includes those before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Detail {
+    /// Members, nodes and cordons.
+    #[default]
+    Nodes,
+    /// Volumes, which only an upgrade needs.
+    Volumes,
+    /// Snapshots, which only the choice and the restart of a batch need.
+    Snapshots,
 }
 
 /// The parts of a Node that matter here.
@@ -108,6 +133,11 @@ impl Machine {
     /// Returns true if its node service has set the firewall's rules.
     pub(crate) fn has_rules(&self) -> bool {
         matches!(self.firewall.as_deref().map(firewall::Rules::of), Some(firewall::Rules::InPlace(_)))
+    }
+
+    /// Returns true if it is cordoned, or an autoscaler drains it.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.cordoned || self.taints.iter().any(|taint| guard::DRAIN_TAINTS.contains(&taint.key.as_str()))
     }
 
     pub(crate) fn zone(&self) -> Option<&String> {

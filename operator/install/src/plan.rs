@@ -15,8 +15,8 @@ use crate::units::{self, Slot, Stored};
 use crate::upgrade::{self, CONTROL_PLANE, Health, Situation, Step, Unit};
 use crate::workloads::{self, Component, PULL, Workload};
 use crate::{
-    Holder, MEMBERS_ANNOTATION, Machine, NodeAction, Observed, Problems, TestStep, Timers, digest, firewall,
-    firewall_tests, members, nodes,
+    Detail, Holder, MEMBERS_ANNOTATION, Machine, NodeAction, Observed, Problems, TestStep, Timers, digest,
+    firewall, firewall_tests, members, nodes, upgrade_cordons,
 };
 
 /// Type of the condition that the phase sums up. It is the first of the list.
@@ -31,6 +31,8 @@ const PULL_RETRY: SignedDuration = SignedDuration::from_secs(60);
 /// Result of a pass, to be carried out in the order of its fields.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
+    /// Lists that the plan relies on. It must be discarded if the observation lacked one.
+    pub needs: Detail,
     /// Status of the StorageCluster. The rest of the plan may be executed only after this has been stored, by
     /// compare-and-swap against the observed status.
     pub status: StorageClusterStatus,
@@ -89,6 +91,10 @@ pub enum Action {
     Node(NodeAction),
     /// Move of the target of the volume of this name to another in-sync replica.
     MoveTarget(String),
+    /// Cordon in the control plane for the daemon of this node, and not for its members.
+    Cordon(String),
+    /// End of such a cordon.
+    Uncordon(String),
     /// Entry of a member that a recovery has placed into the raft group.
     AddMember {
         /// Id of the member.
@@ -293,6 +299,8 @@ fn advance_upgrade(observed: &Observed, workloads: &[Workload], plan: &mut Plan)
     };
     plan.actions.extend(pulls(observed, &slots));
     let step = upgrade::next(&situation, &mut plan.status.upgrade);
+    plan.needs = needs(observed, &plan.status, &step);
+    plan.actions.extend(ended_cordons(observed, &plan.status));
     // An upgrade that the spec has paused waits for no pod.
     if step == Step::Done || !policy.paused {
         let unready = units.iter().filter(|unit| unit.health != Health::Ready);
@@ -301,9 +309,13 @@ fn advance_upgrade(observed: &Observed, workloads: &[Workload], plan: &mut Plan)
     match step {
         Step::Wait(message) => (ClusterPhase::Upgrading, message),
         Step::Pause(message) => (ClusterPhase::Paused, message),
-        Step::Restart(index) => {
-            plan.actions.extend(slots[index].restart());
-            (ClusterPhase::Upgrading, format!("restarting {}", units[index].subject))
+        Step::Restart(indexes) => {
+            plan.actions.extend(indexes.iter().flat_map(|index| slots[*index].restart()));
+            (ClusterPhase::Upgrading, format!("restarting {}", upgrade::subjects(&units, &indexes)))
+        }
+        Step::Cordon(nodes) => {
+            plan.actions.extend(nodes.iter().cloned().map(Action::Cordon));
+            (ClusterPhase::Upgrading, format!("cordoning the nodes {} for a restart", nodes.join(", ")))
         }
         Step::MoveTargets { from, volumes } => {
             plan.actions.extend(volumes.into_iter().map(Action::MoveTarget));
@@ -313,20 +325,49 @@ fn advance_upgrade(observed: &Observed, workloads: &[Workload], plan: &mut Plan)
             plan.actions.push(Action::RaiseLevel(level));
             (ClusterPhase::Upgrading, format!("raising the feature level to {level}"))
         }
-        Step::Done => {
-            // Apply the templates that no restart applies: the initiator's, and those that select no node.
-            let outdated =
-                workloads.iter().filter(|workload| Stored::of(workload, observed) == Stored::Outdated);
-            plan.actions.extend(outdated.map(|workload| Action::Apply(workload.manifest.clone())));
-            if trouble.is_none() || plan.status.version.is_some() {
-                plan.status.version = Some(spec.image.tag.clone());
-            }
-            trouble.map_or_else(
-                || steady_state(observed),
-                |message| (unready(&plan.status), message + admission_hint(observed)),
-            )
-        }
+        Step::Done => finish_upgrade(observed, workloads, trouble, plan),
     }
+}
+
+/// Completes the plan of a cluster whose pods need no restart. Returns the phase and its message.
+fn finish_upgrade(
+    observed: &Observed,
+    workloads: &[Workload],
+    trouble: Option<String>,
+    plan: &mut Plan,
+) -> (ClusterPhase, String) {
+    // Apply the templates that no restart applies: the initiator's, and those that select no node.
+    let outdated = workloads.iter().filter(|workload| Stored::of(workload, observed) == Stored::Outdated);
+    plan.actions.extend(outdated.map(|workload| Action::Apply(workload.manifest.clone())));
+    if trouble.is_none() || plan.status.version.is_some() {
+        plan.status.version = Some(observed.cluster.spec.image.tag.clone());
+    }
+    trouble.map_or_else(
+        || steady_state(observed),
+        |message| (unready(&plan.status), message + admission_hint(observed)),
+    )
+}
+
+/// Returns the lists that a step relies on. The last step of an upgrade still waits for the volumes' health.
+fn needs(observed: &Observed, status: &StorageClusterStatus, step: &Step) -> Detail {
+    match step {
+        Step::Cordon(_) => Detail::Snapshots,
+        Step::Restart(indexes) if indexes.len() > 1 => Detail::Snapshots,
+        _ if observed.cluster.status.iter().chain([status]).any(|it| it.upgrade.is_some()) => Detail::Volumes,
+        _ => Detail::Nodes,
+    }
+}
+
+/// Returns the ends of the cordons that the upgrade no longer needs, unless a drain has taken one over. If
+/// they are not carried out, the loop of drains ends these cordons.
+fn ended_cordons(observed: &Observed, status: &StorageClusterStatus) -> Vec<Action> {
+    let before = observed.cluster.status.as_ref().map(upgrade_cordons).unwrap_or_default();
+    let ends = |node: &&String| {
+        observed.control.is_ok()
+            && !upgrade_cordons(status).contains(*node)
+            && !observed.machines.get(*node).is_some_and(Machine::is_drained)
+    };
+    before.iter().filter(ends).cloned().map(Action::Uncordon).collect()
 }
 
 /// Returns the reason why no pod may be upgraded at a feature level. The chart refuses a low level earlier,

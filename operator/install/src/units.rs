@@ -111,11 +111,13 @@ impl Slot<'_> {
             )),
         };
         let storage_node = self.node.filter(|_| component == Component::Daemon).map(str::to_owned);
+        let zone = storage_node.as_ref().and_then(|node| self.observed.machines.get(node)?.zone().cloned());
         (
             Unit {
                 subject,
                 component,
                 storage_node,
+                zone,
                 health,
                 is_stranded: health != Health::Unreachable && self.is_stranded(),
                 outdated: self.is_outdated().then(|| self.pull()),

@@ -1,10 +1,13 @@
 //! State machine of a rolling upgrade. Its whole state is [`UpgradeStatus`], which is stored before a step is
 //! taken.
 //!
-//! An upgrade records the problems that exist at its start. It pulls the new images, and then restarts one
-//! pod at a time in the order of [`Component`]. Before each restart it waits until no new problem is left. A
-//! member stops only if a majority remains, and a daemon only after its targets have moved away and its
-//! vfio-user guests have stopped. The feature level is raised last.
+//! An upgrade records the problems that exist at its start. It pulls the new images, and then restarts the
+//! pods in the order of [`Component`]: one at a time, or a [`batch`] of daemons of one zone. Before each
+//! restart it waits until no new problem is left. A member stops only if a majority remains, and a daemon
+//! only after its targets have moved away and its vfio-user guests have stopped. The feature level is raised
+//! last.
+
+pub(crate) mod batch;
 
 use basalt_crds::StorageClusterStatus;
 use basalt_crds::storage_cluster::{UpgradePolicy, UpgradeStatus};
@@ -24,6 +27,8 @@ const SOAK: SignedDuration = SignedDuration::from_secs(3);
 const KNOWN_PROBLEMS_MAX: usize = 2048;
 /// Most problems that a message names.
 const NAMED_MAX: usize = 3;
+/// Separator of the subjects in [`UpgradeStatus::step`].
+const STEP_SEPARATOR: &str = ", ";
 /// Subject of the problem that the control plane does not answer.
 pub(crate) const CONTROL_PLANE: &str = "control-plane";
 
@@ -35,6 +40,8 @@ pub(crate) struct Unit {
     pub(crate) component: Component,
     /// Name of the node, for a daemon.
     pub(crate) storage_node: Option<String>,
+    /// Zone of the node, for a daemon.
+    pub(crate) zone: Option<String>,
     pub(crate) health: Health,
     /// True for a member that is out of the group and listens at an address that its node does not have.
     pub(crate) is_stranded: bool,
@@ -82,8 +89,10 @@ pub(crate) enum Step {
     Done,
     Wait(String),
     Pause(String),
-    /// Restart of the unit with this index.
-    Restart(usize),
+    /// Restart of the units with these indexes.
+    Restart(Vec<usize>),
+    /// Cordons for these nodes of a batch.
+    Cordon(Vec<String>),
     /// Moves of the targets of these volumes, away from a node.
     MoveTargets {
         from: String,
@@ -107,17 +116,27 @@ pub(crate) fn next(situation: &Situation<'_>, state: &mut Option<UpgradeStatus>)
         progress.known_problems.retain(|subject| situation.problems.contains_key(subject));
     }
     let step = situation.step(&mut progress);
-    if let Step::Restart(index) = step {
-        progress.step = Some(situation.units[index].subject.clone());
-        progress.since = Time(situation.now);
-        progress.healthy_since = None;
+    match &step {
+        Step::Restart(indexes) => {
+            progress.step = Some(subjects(situation.units, indexes));
+            progress.since = Time(situation.now);
+            progress.healthy_since = None;
+        }
+        // A pause may last, and cordons would hold back drains and new replicas.
+        Step::Pause(_) => progress.batch.clear(),
+        _ => (),
     }
     *state = (step != Step::Done).then_some(progress);
     step
 }
 
-/// Returns the member or daemon that an upgrade has restarted within the grace period. The control plane may
-/// not have missed it yet.
+/// Returns the subjects of the units with these indexes, as a list.
+pub(crate) fn subjects(units: &[Unit], indexes: &[usize]) -> String {
+    Vec::from_iter(indexes.iter().map(|index| units[*index].subject.as_str())).join(STEP_SEPARATOR)
+}
+
+/// Returns the member or the daemons that an upgrade has restarted within the grace period. The control plane
+/// may not have missed them yet.
 #[must_use]
 pub fn recent_restart(status: &StorageClusterStatus, now: Timestamp) -> Option<&str> {
     let recent = status.upgrade.as_ref().filter(|it| now.duration_since(it.since.0).abs() < GRACE_PERIOD)?;
@@ -134,11 +153,16 @@ pub(crate) fn summary<'a>(mut problems: impl Iterator<Item = (&'a String, &'a St
     (!parts.is_empty()).then(|| parts.join("; "))
 }
 
+fn is_in_last_step(unit: &Unit, progress: &UpgradeStatus) -> bool {
+    progress.step.as_ref().is_some_and(|step| step.split(STEP_SEPARATOR).any(|it| it == unit.subject))
+}
+
 impl Situation<'_> {
     fn begin(&self, earlier: Option<UpgradeStatus>) -> UpgradeStatus {
         UpgradeStatus {
             target: self.target.to_owned(),
             known_problems: self.problems.keys().take(KNOWN_PROBLEMS_MAX).cloned().collect(),
+            batch: Vec::new(),
             step: earlier.and_then(|earlier| earlier.step),
             since: Time(self.now),
             healthy_since: None,
@@ -150,7 +174,7 @@ impl Situation<'_> {
             return Step::Pause("spec.upgrade.paused is set".to_owned());
         }
         if let Some(index) = self.units.iter().position(|unit| self.is_repair(unit, progress)) {
-            return Step::Restart(index);
+            return Step::Restart(vec![index]);
         }
         if let Some(step) = self.await_images().or_else(|| self.await_health(progress)) {
             return step;
@@ -162,12 +186,19 @@ impl Situation<'_> {
                 self.await_guests(unit).is_some(),
                 !self.problems.contains_key(&unit.subject),
                 leader.as_ref() == Some(&unit.subject),
+                unit.zone.clone(),
             )
         });
-        if let Some(step) =
-            first.and_then(|(_, unit)| self.await_released(unit).or_else(|| self.await_guests(unit)))
-        {
+        let are_daemons_next = first.is_some_and(|(_, unit)| unit.component == Component::Daemon);
+        if let Some(step) = self.trim_batch(progress, are_daemons_next) {
             return step;
+        }
+        let first = self.batch(progress).first().copied().or(first);
+        if let Some((_, unit)) = first {
+            let wait = self.await_released(unit, progress).or_else(|| self.await_guests(unit));
+            if let Some(step) = wait.or_else(|| self.advance_batch(unit, progress)) {
+                return step;
+            }
         }
         match first {
             Some((_, unit)) if unit.component == Component::Control && !self.can_spare(unit) => {
@@ -178,7 +209,7 @@ impl Situation<'_> {
                 node.and_then(|node| {
                     handover::before_stop(node, self.replicated(), &self.policy.tolerate, in_grace_period)
                 })
-                .unwrap_or(Step::Restart(index))
+                .unwrap_or_else(|| Step::Restart(vec![index]))
             }
             None => match self.units.iter().find(|unit| unit.outdated.is_some()) {
                 Some(unit) => Step::Pause(format!("{} is not upgraded: its node is not ready", unit.subject)),
@@ -188,15 +219,30 @@ impl Situation<'_> {
     }
 
     /// Returns a pause if a member or daemon is due while a node is released for a drain. That node may stop
-    /// at any moment, and its release relies on the others.
-    fn await_released(&self, unit: &Unit) -> Option<Step> {
-        let counts = |node: &&String| !self.policy.tolerate.contains(&format!("cordon/{node}"));
-        let node =
-            self.control?.released.iter().find(counts).filter(|_| unit.component <= Component::Daemon)?;
-        Some(Step::Pause(format!(
-            "{} waits for node {node}, which is released for a drain: uncordon it, or add cordon/{node} to spec.upgrade.tolerate",
-            unit.subject
-        )))
+    /// at any moment, and its release relies on the others. Returns a wait while a node catches up after its
+    /// cordon, unless its daemon is broken: the upgrade may be the fix.
+    fn await_released(&self, unit: &Unit, progress: &UpgradeStatus) -> Option<Step> {
+        let control = self.control.filter(|_| unit.component <= Component::Daemon)?;
+        let backlog = |node: &str| control.cordons.get(node).filter(|it| it.is_returning)?.obstacle.clone();
+        let counts = |node: &&String| {
+            !self.policy.tolerate.contains(&format!("cordon/{node}"))
+                && !batch::cordoned(progress).contains(*node)
+                && (backlog(node).is_none() || !self.problems.contains_key(&format!("daemon/{node}")))
+        };
+        let node = control.released.iter().filter(counts).min_by_key(|node| backlog(node).is_some())?;
+        let subject = &unit.subject;
+        let Some(why) = backlog(node) else {
+            return Some(Step::Pause(format!(
+                "{subject} waits for node {node}, which is released for a drain: uncordon it, or add cordon/{node} to spec.upgrade.tolerate"
+            )));
+        };
+        let stuck = self.replicated().iter().find_map(|it| Some((&it.name, it.stuck.as_ref()?)));
+        Some(match stuck.filter(|_| !self.is_in_grace_period(progress)) {
+            Some((name, reason)) => Step::Pause(format!(
+                "{subject} waits for node {node} to catch up, and for a stuck rebuild of volume/{name}: {reason}; fix that, or add cordon/{node} to spec.upgrade.tolerate"
+            )),
+            None => Step::Wait(format!("{subject} waits for node {node}: {why}")),
+        })
     }
 
     /// Returns a pause if the restart of a daemon would take the disks of guests away.
@@ -229,7 +275,7 @@ impl Situation<'_> {
                 self.can_spare(unit) || self.control.is_none()
             }
             Health::Unready => {
-                progress.step.as_ref() == Some(&unit.subject)
+                is_in_last_step(unit, progress)
                     && !self.may_hold_last_replica(unit)
                     && self.await_guests(unit).is_none()
             }
@@ -264,9 +310,9 @@ impl Situation<'_> {
     }
 
     fn await_health(&self, progress: &mut UpgradeStatus) -> Option<Step> {
-        let last = self.units.iter().find(|unit| progress.step.as_ref() == Some(&unit.subject));
+        let last = Vec::from_iter(self.units.iter().filter(|unit| is_in_last_step(unit, progress)));
         let counts = |subject: &String| {
-            let was_restarted = last.is_some_and(|unit| unit.subject == *subject && unit.outdated.is_none());
+            let was_restarted = last.iter().any(|unit| unit.subject == *subject && unit.outdated.is_none());
             let is_new = was_restarted || !progress.known_problems.contains(subject);
             subject == CONTROL_PLANE || (is_new && !self.policy.tolerate.contains(subject))
         };
@@ -279,8 +325,9 @@ impl Situation<'_> {
             });
         }
         let healthy = self.now.duration_since(progress.healthy_since.get_or_insert(Time(self.now)).0);
-        last.filter(|unit| unit.component == Component::Daemon && healthy.abs() < SOAK)
-            .map(|unit| Step::Wait(format!("watching {} after its restart", unit.subject)))
+        let is_soaking = healthy.abs() < SOAK && last.iter().any(|unit| unit.component == Component::Daemon);
+        let step = progress.step.as_ref().filter(|_| is_soaking)?;
+        Some(Step::Wait(format!("watching {step} after the restart")))
     }
 
     fn is_in_grace_period(&self, progress: &UpgradeStatus) -> bool {

@@ -8,9 +8,10 @@ use std::time::Duration;
 use basalt_client::{Client, ClientError, MemberInfo, MemberRole};
 use basalt_crds::storage_cluster::MemberStatus;
 use basalt_identity::{CertificateFiles, Credentials, Security};
-use basalt_install::{ControlView, Problems, ReplicatedVolume, endpoints};
+use basalt_install::{ControlView, CordonView, Detail, Problems, ReplicatedVolume, endpoints};
 use basalt_model::{
-    DiskHealth, Lifecycle, MemberId, Need, Node, PoolHealth, ReplicaState, Volume, VolumeState,
+    Cordon, CordonPhase, DiskHealth, Lifecycle, MemberId, Need, Node, NodeName, PoolHealth, ReplicaState,
+    Snapshot, Volume, VolumeState,
 };
 use k8s_openapi::api::core::v1::Secret;
 use tempfile::TempDir;
@@ -67,9 +68,9 @@ impl Connection {
     }
 
     /// Returns the state of the control plane, or the reason why it is not known.
-    pub(super) async fn view(&self) -> Result<ControlView, String> {
+    pub(super) async fn view(&self, detail: Detail) -> Result<ControlView, String> {
         let view = match self.client() {
-            Ok(client) => view(&client).await.map_err(|error| error.to_string())?,
+            Ok(client) => view(&client, detail).await.map_err(|error| error.to_string())?,
             Err(_) => None,
         };
         view.ok_or_else(|| "it is being created".to_owned())
@@ -78,11 +79,12 @@ impl Connection {
     /// Returns [`ControlView::released`] alone.
     pub(super) async fn released(&self) -> Result<BTreeSet<String>, ClientError> {
         let client = self.client()?;
-        released(&client, &client.list_members().await?.members, &client.nodes().all().await?.items).await
+        let (members, nodes) = (client.list_members().await?.members, client.nodes().all().await?.items);
+        Ok(released(&client.cordons().await?, &members, &nodes))
     }
 }
 
-async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
+async fn view(client: &Client, detail: Detail) -> Result<Option<ControlView>, ClientError> {
     let status = client.cluster_status().await?;
     let Some(id) = status.cluster else { return Ok(None) };
     // Read before the members: an id that is known as used, and is not among them, counts as removed.
@@ -96,7 +98,9 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
     }
     let mut nodes = client.nodes().all().await?.items;
     let names = nodes.iter().map(|node| node.name.to_string()).collect();
-    let released = released(client, &group.members, &nodes).await?;
+    // Read before the volumes and snapshots: a cordoned node gets no replica that their lists could miss.
+    let cordons = client.cordons().await?;
+    let released = released(&cordons, &group.members, &nodes);
     let machines = super::nodes::view(highest_member, &nodes);
     nodes.retain(|node| !node.abandoned);
     // The control plane checks only its members before it raises the level, and would lock an older daemon
@@ -105,7 +109,9 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
         nodes.iter().all(|node| node.observed.version.is_empty() || node.observed.version == status.version);
     let supported = group.members.iter().map(|member| member.supports).min().filter(|_| daemons_follow);
     let number = |id: MemberId| id.get().cast_signed();
-    let volumes = client.volumes().all().await?.items;
+    let volumes = if detail >= Detail::Volumes { client.volumes().all().await?.items } else { Vec::new() };
+    let snapshots =
+        if detail >= Detail::Snapshots { client.snapshots().all().await?.items } else { Vec::new() };
     let is_mirrored = |volume: &&Volume| volume.spec.replicas > 1 && volume.lifecycle == Lifecycle::Active;
     Ok(Some(ControlView {
         id: id.to_string(),
@@ -115,11 +121,35 @@ async fn view(client: &Client) -> Result<Option<ControlView>, ClientError> {
         members: group.members.iter().map(|member| (number(member.id), is_healthy(member))).collect(),
         nodes: names,
         released,
+        cordons: cordons.iter().map(|(node, cordon)| (node.to_string(), cordon_view(cordon))).collect(),
+        peers: peers(&volumes, &snapshots),
         guests: guests(&nodes, &volumes),
         machines,
         problems: problems(&nodes, &volumes),
         replicated: volumes.iter().filter(is_mirrored).map(|volume| replicated(volume, &nodes)).collect(),
     }))
+}
+
+fn cordon_view(cordon: &Cordon) -> CordonView {
+    CordonView {
+        obstacle: (!cordon.may_stop()).then(|| cordon.summary().message),
+        is_returning: cordon.phase == CordonPhase::Returning,
+    }
+}
+
+/// Returns [`ControlView::peers`].
+fn peers(volumes: &[Volume], snapshots: &[Snapshot]) -> BTreeMap<String, BTreeSet<String>> {
+    let of_volumes = volumes.iter().map(|it| Vec::from_iter(it.placements().map(|at| at.node.as_str())));
+    let of_snapshots = snapshots.iter().map(|it| Vec::from_iter(it.placements().map(|at| at.node.as_str())));
+    let mut peers = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for nodes in of_volumes.chain(of_snapshots) {
+        for node in nodes.iter().copied() {
+            peers.entry(node).or_default().extend(nodes.iter().copied().filter(|other| *other != node));
+        }
+    }
+    let owned =
+        |others: BTreeSet<&str>| -> BTreeSet<String> { others.into_iter().map(str::to_owned).collect() };
+    peers.into_iter().map(|(node, others)| (node.to_owned(), owned(others))).collect()
 }
 
 /// Returns the volumes with vfio-user guests, by the running node of their socket.
@@ -133,18 +163,17 @@ fn guests(nodes: &[Node], volumes: &[Volume]) -> BTreeMap<String, String> {
 
 /// Returns the running machines that count as down. One that is down already has its effect on members and
 /// replicas.
-async fn released(
-    client: &Client,
+fn released(
+    cordons: &BTreeMap<NodeName, Cordon>,
     members: &[MemberInfo],
     nodes: &[Node],
-) -> Result<BTreeSet<String>, ClientError> {
-    let mut cordons = client.cordons().await?;
-    cordons.retain(|name, cordon| {
+) -> BTreeSet<String> {
+    let running = cordons.iter().filter(|(name, cordon)| {
         let mut members = members.iter().filter(|member| cordon.members.contains(&member.id));
-        let is_live = nodes.iter().any(|node| node.name == *name && node.liveness.is_live());
+        let is_live = nodes.iter().any(|node| node.name == **name && node.liveness.is_live());
         cordon.counts_as_down() && (is_live || members.any(is_healthy))
     });
-    Ok(cordons.keys().map(ToString::to_string).collect())
+    running.map(|(name, _)| name.to_string()).collect()
 }
 
 fn is_healthy(member: &MemberInfo) -> bool {

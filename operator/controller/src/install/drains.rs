@@ -161,6 +161,8 @@ impl Drains {
         let mut pass = self.observe(cluster).await?;
         let hosts = self.hosts(&pass).await?;
         let mut guarded = BTreeSet::new();
+        // An upgrade stores its batch before it sets the cordons, so none of them is taken for a leftover.
+        let is_upgraded = |node: &str| basalt_install::upgrade_cordons(&status).iter().any(|it| it == node);
         for node in nodes {
             let (name, cordoned) = (node.name_any(), guard::is_cordoned(node));
             let Some((members, policy)) = hosts.get(&name).zip(policy) else { continue };
@@ -169,12 +171,16 @@ impl Drains {
                 pass.offered.extend((pass.offered.len() < OFFERED_MAX).then(|| name.clone()));
             }
             let policy = if guard::is_being_removed(node) { model::DrainPolicy::Evict } else { policy };
+            let is_for_drain = cordoned || !is_upgraded(&name);
             let observed = Observed {
                 cordoned,
                 removal: removal(node),
                 guard: pass.guards.get(&guard::name(&name)).map_or(Guard::Absent, state),
                 wanted: CordonRequest { policy, members: members.clone(), unguarded: false },
-                known: known.as_ref().map(|all| all.get(&id)).map_err(String::as_str),
+                known: known
+                    .as_ref()
+                    .map(|all| all.get(&id).filter(|_| is_for_drain))
+                    .map_err(String::as_str),
                 restarting: basalt_install::recent_restart(&status, Timestamp::now()),
             };
             pass.is_busy |= cordoned || observed.guard != Guard::Running || observed.known != Ok(None);
@@ -183,7 +189,10 @@ impl Drains {
             guarded.insert(id);
         }
         for (node, cordon) in known.iter().flatten() {
-            if !guarded.contains(node) && cordon.phase != CordonPhase::Returning {
+            if !guarded.contains(node)
+                && !is_upgraded(node.as_str())
+                && cordon.phase != CordonPhase::Returning
+            {
                 control.set(Mutation::SetCordon { node: node.clone(), cordon: None }).await?;
             }
         }

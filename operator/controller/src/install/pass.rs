@@ -8,8 +8,8 @@ use basalt_crds::{
     FIELD_MANAGER, Retention, StorageCluster, StorageClusterStatus, StorageNode, ZONE_LABEL, firewall,
 };
 use basalt_install::repair::RECOVERY_ANNOTATION;
-use basalt_install::{Action, MEMBERS_ANNOTATION, Observed, Plan, RELEASE, TestStep, digest, failed};
-use basalt_model::{FeatureLevel, Mutation};
+use basalt_install::{Action, Detail, MEMBERS_ANNOTATION, Observed, Plan, RELEASE, TestStep, digest, failed};
+use basalt_model::{CordonRequest, FeatureLevel, Mutation};
 use basalt_plan::{Event, EventKind};
 use basalt_telemetry::sentence;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
@@ -37,6 +37,8 @@ pub(super) struct Installer {
     connection: Connection,
     pub(super) events: Recorder,
     planner: Planner,
+    /// Lists that the last plan needed, and that the next pass reads.
+    detail: Detail,
     /// Failure of the last pass's actions, for the next status.
     failure: Option<String>,
 }
@@ -49,7 +51,15 @@ impl Installer {
         identity: &str,
     ) -> Self {
         let events = Recorder::new(objects.kube.clone(), identity.to_owned());
-        Self { objects, manifest, connection, events, planner: Planner::default(), failure: None }
+        Self {
+            objects,
+            manifest,
+            connection,
+            events,
+            planner: Planner::default(),
+            detail: Detail::Nodes,
+            failure: None,
+        }
     }
 
     /// Makes one pass. Returns the pause before the next.
@@ -64,6 +74,9 @@ impl Installer {
             (outcome, _) => outcome?,
         };
         let plan = self.planner.plan(&self.objects, &mut observed).await?;
+        if std::mem::replace(&mut self.detail, plan.needs) < plan.needs {
+            return Ok(Duration::ZERO);
+        }
         let status = match &self.failure {
             Some(why) => failed(&observed.cluster, plan.status.clone(), why, observed.now),
             None => plan.status.clone(),
@@ -119,7 +132,7 @@ impl Installer {
             daemon_sets: objects.list().await?,
             deployments: objects.list().await?,
             pods: objects.list().await?,
-            control: self.connection.view().await,
+            control: self.connection.view(self.detail).await,
             machines: nodes.state().iter().map(|node| (node.name_any(), node.as_ref().into())).collect(),
             memory: Default::default(),
             supported_level: FeatureLevel::SUPPORTED.0,
@@ -254,6 +267,8 @@ impl Installer {
                     .change_once(&Mutation::MoveTarget { name: name.parse()?, to: None })
                     .await?;
             }
+            Action::Cordon(node) => self.set_cordon(&node, Some(CordonRequest::default())).await?,
+            Action::Uncordon(node) => self.set_cordon(&node, None).await?,
             Action::AddMember { id, peer_address, api_address } => {
                 let Some(id) = basalt_model::MemberId::new(id.unsigned_abs()) else { return Ok(()) };
                 self.connection
@@ -268,6 +283,11 @@ impl Installer {
                     .await?;
             }
         }
+        Ok(())
+    }
+
+    async fn set_cordon(&self, node: &str, cordon: Option<CordonRequest>) -> Result<(), InstallError> {
+        self.connection.client()?.change_once(&Mutation::SetCordon { node: node.parse()?, cordon }).await?;
         Ok(())
     }
 

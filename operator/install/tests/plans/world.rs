@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use basalt_crds::storage_cluster::ClusterPhase;
 use basalt_crds::{StorageClusterSpec, StorageClusterStatus};
 use basalt_install::repair::RECOVERY_ANNOTATION;
-use basalt_install::{Action, ControlView, Machine, Observed, Plan, Problems, ReplicatedVolume, plan};
+use basalt_install::{
+    Action, ControlView, CordonView, Machine, Observed, Plan, Problems, ReplicatedVolume, plan,
+};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
 use serde::de::DeserializeOwned;
@@ -26,6 +28,12 @@ pub(crate) struct World {
     pub(crate) guests: BTreeMap<String, String>,
     /// Nodes that are released for a drain.
     pub(crate) released: BTreeSet<String>,
+    /// Nodes that the control plane knows.
+    pub(crate) storage: BTreeSet<String>,
+    /// Cordons of the upgrade. A new one is released at once, unless its node is among `needed`.
+    pub(crate) cordons: BTreeMap<String, CordonView>,
+    pub(crate) needed: BTreeSet<String>,
+    pub(crate) peers: BTreeMap<String, BTreeSet<String>>,
     /// True if the control plane does not answer, whatever its pods say.
     pub(crate) silent: bool,
     /// Names of pods, and images, that never become ready; and of nodes that reject pulls.
@@ -84,6 +92,10 @@ impl World {
             replicated,
             guests: BTreeMap::new(),
             released: BTreeSet::new(),
+            storage: ["a", "b", "c"].map(str::to_owned).into(),
+            cordons: BTreeMap::new(),
+            needed: BTreeSet::new(),
+            peers: BTreeMap::new(),
             silent: false,
             failing,
             history,
@@ -204,7 +216,7 @@ impl World {
             .collect()
     }
 
-    fn is_ready(&self, name: &str) -> bool {
+    pub(crate) fn is_ready(&self, name: &str) -> bool {
         self.pods.get(name).is_some_and(|(pod, started)| {
             self.observed.now.as_second() >= started + START
                 && !self.failing.contains(name)
@@ -279,12 +291,14 @@ impl World {
             supported_level: 21,
             leader: Some(if members.get(&1) == Some(&true) { 1 } else { 2 }),
             members,
-            nodes: ["a", "b", "c"].map(str::to_owned).into(),
+            nodes: self.storage.clone(),
+            cordons: self.cordons.clone(),
+            peers: self.peers.clone(),
             machines: self.group.view(),
             problems: self.problems.clone(),
             replicated: self.replicated.clone(),
             guests: self.guests.clone(),
-            released: self.released.clone(),
+            released: self.released.iter().chain(self.cordons.keys()).cloned().collect(),
         };
         self.observed.control =
             (has_majority && !self.silent).then_some(control).ok_or("no leader".to_owned());
@@ -344,6 +358,11 @@ impl World {
                 volume.target = volume.in_sync.iter().find(|node| **node != volume.target).unwrap().clone();
                 self.history.push(format!("{name} to {}", volume.target));
             }
+            Action::Cordon(node) => {
+                let obstacle = self.needed.contains(&node).then(|| "it is needed".to_owned());
+                self.cordons.insert(node, CordonView { obstacle, is_returning: false });
+            }
+            Action::Uncordon(node) => drop(self.cordons.remove(&node)),
             Action::AddMember { .. } => unreachable!("no recovery is played here"),
             Action::RaiseLevel(level) => {
                 self.level = level;

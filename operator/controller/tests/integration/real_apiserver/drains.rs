@@ -127,6 +127,7 @@ async fn a_drain_waits_with_a_reason_until_the_node_is_released() {
     kubectl_drain_is_told_why_and_then_ends(&mut scene).await;
     the_release_ends_when_the_guard_runs_again(&mut scene).await;
     a_release_waits_for_the_restart_of_an_upgrade(&mut scene).await;
+    the_cordons_of_an_upgrade_last_as_long_as_its_batch(&mut scene).await;
     a_member_counts_as_long_as_it_has_a_pod(&mut scene).await;
     an_autoscaler_waits_for_the_data_to_move(&mut scene).await;
     an_offered_node_is_held_without_a_budget(&mut scene).await;
@@ -214,6 +215,21 @@ async fn a_release_waits_for_the_restart_of_an_upgrade(scene: &mut Scene) {
     scene.set_status("bsc/basalt", &json!({"upgrade": null}));
     scene.run("uncordon n-1");
     scene.pass(true).await;
+}
+
+async fn the_cordons_of_an_upgrade_last_as_long_as_its_batch(scene: &mut Scene) {
+    let (before, since) = (scene.pass(true).await, Timestamp::now().to_string());
+    let upgrade = json!({"target": "t", "batch": ["n-1", "n-2"], "since": since});
+    scene.set_status("bsc/basalt", &json!({"upgrade": upgrade}));
+    // Only n-1 has a guard.
+    for node in ["n-1", "n-2"] {
+        let cordon = Some(basalt_model::CordonRequest::default());
+        scene.control.apply(Body::SetCordon { node: node.parse().unwrap(), cordon });
+    }
+    assert_eq!((scene.pass(true).await, scene.phase()), (before, "ReleasedReleased".into()));
+    scene.set_status("bsc/basalt", &json!({"upgrade": null}));
+    scene.pass(true).await;
+    assert_eq!(scene.phase(), "");
 }
 
 async fn a_member_counts_as_long_as_it_has_a_pod(scene: &mut Scene) {
