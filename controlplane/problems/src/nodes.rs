@@ -1,14 +1,66 @@
 //! Findings of nodes, pools, disks and drains.
 
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
+use std::slice;
+
 use basalt_model::{
-    CacheState, DiskHealth, DiskObserved, DiskPath, Liveness, Node, Placement, PoolName, PoolObserved,
-    Problem, Reason, space,
+    CacheState, DiskHealth, DiskObserved, DiskPath, Liveness, Node, NodeName, Placement, PoolName,
+    PoolObserved, Problem, Reason, space,
 };
 
 use crate::finding::id;
 use crate::{Finding, Records, Subject, by_cause, manual};
 
 const LOST: &str = "its disks were declared lost";
+
+/// Indexes of the data on all nodes. Each is built by one pass over the records, when a node first needs it.
+pub(crate) struct Holdings<'a> {
+    records: Records<'a>,
+    /// Silent nodes that have the only copy of something.
+    sole_holders: OnceCell<BTreeSet<&'a NodeName>>,
+    /// Pools with a thin volume or a snapshot.
+    growing_pools: OnceCell<BTreeSet<(&'a NodeName, &'a PoolName)>>,
+}
+
+impl<'a> Holdings<'a> {
+    pub(crate) fn new(records: Records<'a>) -> Self {
+        Self { records, sole_holders: OnceCell::new(), growing_pools: OnceCell::new() }
+    }
+
+    fn sole_holders(&self) -> &BTreeSet<&'a NodeName> {
+        self.sole_holders.get_or_init(|| {
+            let Records { nodes, volumes, snapshots, .. } = self.records;
+            let silent: BTreeSet<_> =
+                nodes.iter().filter(|it| !it.liveness.is_live()).map(|it| &it.name).collect();
+            let mut holders = BTreeSet::new();
+            let mut note = |one: Records<'a>, own: &'a Placement| {
+                if silent.contains(&own.node) && !one.only_copies(|at| at.node == own.node).is_empty() {
+                    holders.insert(&own.node);
+                }
+            };
+            for volume in volumes {
+                let one = Records { volumes: slice::from_ref(volume), ..Records::default() };
+                volume.placements().for_each(|own| note(one, own));
+            }
+            for snapshot in snapshots {
+                let one = Records { snapshots: slice::from_ref(snapshot), ..Records::default() };
+                snapshot.placements().for_each(|own| note(one, own));
+            }
+            holders
+        })
+    }
+
+    fn growing_pools(&self) -> &BTreeSet<(&'a NodeName, &'a PoolName)> {
+        self.growing_pools.get_or_init(|| {
+            let Records { volumes, snapshots, .. } = self.records;
+            let thin = volumes.iter().filter(|it| it.spec.thin).flat_map(|it| it.placements());
+            thin.chain(snapshots.iter().flat_map(|it| it.placements()))
+                .map(|at| (&at.node, &at.pool))
+                .collect()
+        })
+    }
+}
 
 /// Returns the phase of a node as its custom resource names it.
 pub fn node_phase(node: &Node) -> &'static str {
@@ -21,17 +73,17 @@ pub fn node_phase(node: &Node) -> &'static str {
     }
 }
 
-pub(crate) fn findings(node: &Node, records: &Records<'_>) -> Vec<Finding> {
-    let (subject, Records { volumes, snapshots, .. }) = (Subject::new("node", &node.name), records);
+pub(crate) fn findings(node: &Node, holdings: &Holdings<'_>) -> Vec<Finding> {
+    let (subject, Records { volumes, snapshots, .. }) = (Subject::new("node", &node.name), holdings.records);
     let mut all = Vec::from_iter(absence(node));
     if let Some(silence) = all.first_mut().filter(|it| it.reason == "NodeNotConnected")
-        && !records.only_copies(|at| at.node == node.name).is_empty()
+        && holdings.sole_holders().contains(&node.name)
     {
         silence.advice = manual::ONLY_COPY;
     }
     all.extend(faults(node));
     for (name, pool) in pools(node) {
-        all.extend(fullness(node, name, pool, records));
+        all.extend(fullness(node, name, pool, holdings));
         // A lost cache is the problem of its pool.
         all.extend(pool.cache.iter().filter(|cache| cache.state == CacheState::Offline).map(|cache| {
             let why = cache.problem.as_ref().map_or("the pool serves without its cache", |it| &it.message);
@@ -126,12 +178,8 @@ fn pools(node: &Node) -> impl Iterator<Item = (&PoolName, &PoolObserved)> {
 
 /// Returns the finding of a pool that is running out of space. A pool with only thick volumes and no
 /// snapshots may be full without harm.
-fn fullness(node: &Node, name: &PoolName, pool: &PoolObserved, records: &Records<'_>) -> Option<Finding> {
-    let here = |at: &Placement| at.node == node.name && at.pool == *name;
-    let needs_space = || {
-        records.volumes.iter().any(|volume| volume.spec.thin && volume.placements().any(here))
-            || records.snapshots.iter().any(|snapshot| snapshot.placements().any(here))
-    };
+fn fullness(node: &Node, name: &PoolName, pool: &PoolObserved, holdings: &Holdings<'_>) -> Option<Finding> {
+    let needs_space = || holdings.growing_pools().contains(&(&node.name, name));
     let is_full = space::is_full(pool);
     ((is_full || space::is_near_full(pool.used, pool.capacity)) && needs_space()).then(|| {
         let details = format!(

@@ -26,7 +26,8 @@ impl Records<'_> {
     /// Returns each problem and each unfinished operation, with causes and effects side by side.
     pub fn findings(&self) -> Vec<Finding> {
         let mut all: Vec<_> = self.members.iter().filter_map(of_member).collect();
-        all.extend(self.nodes.iter().flat_map(|node| nodes::findings(node, self)));
+        let holdings = nodes::Holdings::new(*self);
+        all.extend(self.nodes.iter().flat_map(|node| nodes::findings(node, &holdings)));
         all.extend(data::findings(self));
         all.extend_from_slice(self.operations);
         all
