@@ -8,6 +8,7 @@ use basalt_model::{
 };
 use basalt_problems::{Finding, Records, read_operations, some_of};
 pub(crate) use basalt_problems::{node_phase, phase, read_members as members};
+use futures::future::try_join;
 use serde_json::json;
 
 use crate::claims::{self, Claims};
@@ -38,7 +39,8 @@ pub(crate) struct Summary {
 pub(crate) async fn summary(client: &Client) -> anyhow::Result<Summary> {
     let status = client.cluster_status().await?;
     let nodes = client.nodes().all().await?.items;
-    let (volumes, snapshots) = (client.volumes().all().await?.items, client.snapshots().all().await?.items);
+    let (volumes, snapshots) = try_join(client.volumes().all(), client.snapshots().all()).await?;
+    let (volumes, snapshots) = (volumes.items, snapshots.items);
     let members = members(client).await?;
     let operations = read_operations(client, crate::rebalance::summary).await?;
     Ok(Summary { status, members, nodes, volumes, snapshots, operations })

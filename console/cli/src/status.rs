@@ -1,13 +1,17 @@
 //! `status`: a summary of the cluster, and its problems.
 
+use std::collections::HashSet;
+
 use basalt_client::Client;
 use basalt_problems::{Finding, KINDS, Lease, Object, Observed, Severity, Share, Source};
+use futures::future::{join, join_all, try_join};
+use kube::api::DynamicObject;
 use serde_json::{Value, json};
 
 use crate::backup::Standbys;
 use crate::claims::Claims;
 use crate::cluster::{Summary, summary};
-use crate::kubernetes::KubeError;
+use crate::kubernetes::{KubeError, Kubernetes};
 use crate::moving::Unfinished;
 use crate::output::{Format, counted, print_json, print_line, print_table, table};
 use crate::problems;
@@ -24,6 +28,20 @@ struct Objects {
     moves: Unfinished,
     /// Plurals of the kinds that were not read.
     unread: Vec<&'static str>,
+}
+
+/// Objects of one kind, as far as they could be read.
+struct Listed {
+    objects: Vec<Object>,
+    standbys: Standbys,
+    outcome: Result<(), KubeError>,
+}
+
+/// Order in which the claims and Basalt's objects are listed.
+#[derive(Clone, Copy)]
+enum Order {
+    Concurrent,
+    ClaimsFirst,
 }
 
 /// Runs `status`. `--wait` waits for the control plane only: maintenance must not wait for a failed backup.
@@ -45,7 +63,7 @@ pub(crate) async fn run(
         Ok(left.map_or(Poll::Done(()), Poll::Left))
     };
     wait.until("the cluster has no problem", poll).await?;
-    let (summary, mut objects) = (summary(client).await?, Objects::read(settings).await);
+    let (summary, mut objects) = Box::pin(read(client, settings)).await?;
     objects.claims = objects.claims.with_replaced(&summary.volumes);
     let observed = Observed {
         records: Some(summary.records()),
@@ -55,10 +73,11 @@ pub(crate) async fn run(
         lease: objects.lease,
         ..Observed::now()
     };
-    let (findings, unfolded) = (observed.findings(), observed.unfolded());
+    let findings = observed.findings();
     let shares: Vec<_> = objects.all.iter().filter_map(|object| object.share.as_deref()).collect();
     let claims = &objects.claims;
     if format == Format::Json {
+        let unfolded = observed.unfolded();
         let mut document = objects.standbys.add_to(summary.document());
         document["problems"] = lines(&unfolded, Source::Records, claims);
         document["scheduleProblems"] = lines(&unfolded, Source::Schedule, claims);
@@ -85,8 +104,35 @@ pub(crate) async fn run(
     Ok(())
 }
 
+/// Reads the control plane and Kubernetes, with all long lists at once. A volume that is created or deleted
+/// meanwhile may leave a claim without a volume. Then all is read again, with the claims between the records
+/// and the Volumes, so that one of these has such a volume.
+async fn read(client: &Client, settings: &Settings) -> anyhow::Result<(Summary, Objects)> {
+    let concurrent = async { anyhow::Ok(Objects::read(settings, Order::Concurrent).await) };
+    let (records, objects) = try_join(summary(client), concurrent).await?;
+    if !objects.has_claim_without_volume() {
+        return Ok((records, objects));
+    }
+    Ok((summary(client).await?, Objects::read(settings, Order::ClaimsFirst).await))
+}
+
+impl Listed {
+    async fn read(kubernetes: &Kubernetes, kind: &'static str, plural: &'static str) -> Self {
+        let (mut objects, mut standbys) = (Vec::new(), Standbys::default());
+        let mut add = |object: DynamicObject| {
+            // The rest of the object is moved, and not copied.
+            let DynamicObject { metadata, mut data, .. } = object;
+            data["metadata"] = json!(metadata);
+            objects.push(Object::of(kind, &data));
+            standbys.note(&data);
+        };
+        let outcome = problems::visit(kubernetes, (kind, plural), &mut add).await;
+        Self { objects, standbys, outcome }
+    }
+}
+
 impl Objects {
-    async fn read(settings: &Settings) -> Self {
+    async fn read(settings: &Settings, order: Order) -> Self {
         let unread = KINDS.iter().map(|(_, plural)| *plural).chain(["claims", "leases", "moves"]).collect();
         let mut objects = Self { unread, ..Self::default() };
         // An apiserver that hangs must not hold up a command that does not need it.
@@ -95,23 +141,23 @@ impl Objects {
             Ok(Some(kubernetes.clone()))
         });
         let Some(kubernetes) = reached.await else { return objects };
-        // Claims are read between the records and the Volumes, so that one of these has a volume that is
-        // created or deleted meanwhile.
-        let claims = Claims::read(&kubernetes).await;
+        let reads = KINDS.map(|(kind, plural)| Box::pin(Listed::read(&kubernetes, kind, plural)));
+        let (claims, kinds) = match order {
+            Order::Concurrent => join(Claims::read(&kubernetes), join_all(reads)).await,
+            Order::ClaimsFirst => (Claims::read(&kubernetes).await, join_all(reads).await),
+        };
         let is_answered = matches!(claims, Ok(_) | Err(KubeError::Forbidden { .. }));
         objects.claims = objects.note("claims", claims).unwrap_or_default();
         if !is_answered {
             return objects;
         }
-        for (kind, plural) in KINDS {
-            let mut add = |object| {
-                let object = json!(object);
-                objects.all.push(Object::of(kind, &object));
-                objects.standbys.note(&object);
-            };
-            let listed = problems::visit(&kubernetes, (kind, plural), &mut add).await;
-            let goes_on = matches!(listed, Ok(()) | Err(KubeError::Forbidden { .. }));
-            objects.note(plural, listed);
+        for ((kind, plural), listed) in KINDS.into_iter().zip(kinds) {
+            objects.all.extend(listed.objects);
+            if kind == "Volume" {
+                objects.standbys = listed.standbys;
+            }
+            let goes_on = matches!(listed.outcome, Ok(()) | Err(KubeError::Forbidden { .. }));
+            objects.note(plural, listed.outcome);
             if !goes_on {
                 return objects;
             }
@@ -127,6 +173,12 @@ impl Objects {
         };
         objects.moves = objects.note("moves", moves).unwrap_or_default();
         objects
+    }
+
+    fn has_claim_without_volume(&self) -> bool {
+        let volumes = self.all.iter().filter(|it| it.noun == "volume");
+        let names: HashSet<&str> = volumes.map(|it| it.name.as_str()).collect();
+        !self.unread.contains(&"volumes") && self.claims.pairs().any(|(volume, _)| !names.contains(volume))
     }
 
     fn note<T>(&mut self, plural: &str, read: Result<T, KubeError>) -> Option<T> {
@@ -180,4 +232,22 @@ fn print_summary(summary: &Summary, pending: usize) {
         status.version.clone(),
     ]);
     print_table(&shown, "");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_claim_without_a_volume_needs_a_second_read() {
+        let claims = Claims::new([("data".to_owned(), "shop/db".to_owned())].into());
+        let object = |kind| Object::of(kind, &json!({"metadata": {"name": "data"}}));
+        let mut objects = Objects { claims, all: vec![object("Snapshot")], ..Objects::default() };
+        assert!(objects.has_claim_without_volume());
+        objects.unread.push("volumes");
+        assert!(!objects.has_claim_without_volume());
+        objects.unread.clear();
+        objects.all.push(object("Volume"));
+        assert!(!objects.has_claim_without_volume());
+    }
 }
