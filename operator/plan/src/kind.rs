@@ -4,11 +4,13 @@
 //! to the [`Kind`], which finds the next request and drafts the status. [`Pass::finish`] turns both into a
 //! [`Plan`] with its events. A new kind implements [`Kind`] and [`ResourceStatus`].
 
+use basalt_crds::Status;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 
-use crate::draft::{Draft, ResourceStatus};
+use crate::draft::{Draft, ResourceStatus, SYNCED};
 use crate::object::Facts;
+use crate::volume_status::ATTACHMENTS;
 use crate::{Definition, Finalizer, Intent, Plan, Progress, Rejection, Requeue, Seen, events};
 
 /// Kind of custom resource that the operator reconciles with the control plane.
@@ -74,12 +76,29 @@ pub(crate) fn plan<K: Kind>(
         (true, false) => Plan::idle(),
         // The finalizer comes before any request, so that a deletion always waits for the operator.
         (false, false) => Plan { finalizer: Finalizer::Add, ..Plan::idle() },
+        // An outage concerns the whole cluster. Showing it would cost two writes for each object.
+        (false, true) if seen.found().is_none() && pass.is_synced() => {
+            Plan { requeue: Requeue::Backoff, ..Plan::idle() }
+        }
         (false, true) => K::plan_live(&pass),
         (true, true) => K::plan_deletion(&pass),
     }
 }
 
 impl<K: Kind> Pass<'_, K> {
+    /// Returns true if the status says that the present specification is in effect, attachments included.
+    fn is_synced(&self) -> bool {
+        let conditions = self.object.status().map_or(&[][..], |status| status.conditions());
+        let holds = |type_: &str| {
+            let found = conditions.iter().find(|condition| condition.type_ == type_)?;
+            Some(
+                found.status == Status::True.as_str()
+                    && found.observed_generation == Some(self.facts.generation),
+            )
+        };
+        holds(SYNCED) == Some(true) && holds(ATTACHMENTS) != Some(false)
+    }
+
     /// Starts the next status from the present one.
     pub(crate) fn draft(&self) -> Draft<'_, K::Status> {
         let cluster = match self.seen {

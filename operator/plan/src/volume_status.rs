@@ -21,7 +21,7 @@ const IN_EFFECT: [Reason; 2] = [Reason::HostsShareIdentifier, Reason::OutOfSpace
 
 /// The condition that is present, and `False`, while a full pool refuses writes.
 const ROOM: &str = "PoolsHaveRoom";
-const ATTACHMENTS: &str = "AttachmentsSynced";
+pub(crate) const ATTACHMENTS: &str = "AttachmentsSynced";
 const ACCESS: &str = "AccessRestricted";
 /// The condition that is present, and `True`, while the host that was refused last is not allowed.
 pub(crate) const REFUSED_HOST: &str = "HostRefused";
