@@ -32,6 +32,7 @@ pub mod reconcile;
 mod release_0_3;
 pub mod schedules;
 pub mod settings;
+mod status_budget;
 pub mod store;
 pub mod watch_cache;
 mod watch_errors;

@@ -149,6 +149,9 @@ async fn steps<K: Managed, C: ControlPlane>(
             continue;
         }
         let plan = object.plan(&definition.clone().unwrap_or_default(), &seen, &progress, Timestamp::now());
+        if let Some(action) = postponement(&object, &plan, &seen, context) {
+            return Ok(action);
+        }
         object = publish(object, &plan, &seen, context).await?;
         if let Some(patch) = amendment(&object, &seen) {
             object = context.leadership.within(context.store.amend(&object, patch)).await??;
@@ -192,6 +195,21 @@ async fn steps<K: Managed, C: ControlPlane>(
     }
     tracing::warn!(kind = K::WORD, name = %object.name_any(), "reached the step limit of one reconciliation; the next one continues");
     Ok(Action::requeue(context.backoff.next_delay(&key(&object))))
+}
+
+/// Returns the next reconciliation, if the only work left is a status that must wait for its turn.
+fn postponement<K: Managed, C>(
+    object: &K,
+    plan: &Plan<K::Status>,
+    seen: &Seen<K::Observed>,
+    context: &Context<C>,
+) -> Option<Action> {
+    if amendment(object, seen).is_some() {
+        return None;
+    }
+    let wait = context.store.status_wait(object, plan.urgency)?;
+    context.backoff.reset(&key(object));
+    Some(Action::requeue(wait))
 }
 
 fn note_request<K: Managed>(object: &K, intent: &Intent, error: Option<&ControlPlaneError>) {

@@ -1,10 +1,11 @@
 //! Access to the apiserver: writes with a precondition on the object's UID, and reads past every cache.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use basalt_crds::{FIELD_MANAGER, FINALIZER};
 use basalt_plan as plan;
-use basalt_plan::Definition;
+use basalt_plan::{Definition, Urgency};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{Api, Patch, PatchParams};
 use kube::{Client, ResourceExt as _};
@@ -14,6 +15,7 @@ use thiserror::Error;
 use crate::events::Recorder;
 use crate::managed::Managed;
 use crate::overwritten::Overwritten;
+use crate::status_budget::StatusBudget;
 
 /// Writes to one apiserver.
 #[derive(Clone)]
@@ -21,6 +23,7 @@ pub struct Store {
     client: Client,
     recorder: Recorder,
     overwritten: Arc<Overwritten>,
+    budget: Arc<Mutex<StatusBudget>>,
 }
 
 /// Reason why a write did not happen, or may not have happened.
@@ -49,7 +52,18 @@ impl Store {
     /// Writes as `instance`, which events name.
     #[must_use]
     pub fn new(client: Client, instance: String) -> Self {
-        Self { recorder: Recorder::new(client.clone(), instance), client, overwritten: Arc::default() }
+        Self {
+            recorder: Recorder::new(client.clone(), instance),
+            client,
+            overwritten: Arc::default(),
+            budget: Arc::default(),
+        }
+    }
+
+    /// Returns the time that a status of this urgency must still wait; `None` if it may be written now.
+    pub(crate) fn status_wait<K: Managed>(&self, object: &K, urgency: Urgency) -> Option<Duration> {
+        let mut budget = self.budget.lock().unwrap_or_else(PoisonError::into_inner);
+        budget.wait(K::WORD, object.meta().uid.as_deref()?, urgency, Instant::now())
     }
 
     /// Returns true if a recent write of this process has replaced this copy of an object.

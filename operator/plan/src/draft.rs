@@ -5,7 +5,7 @@ use basalt_model::ClusterId;
 use k8s_openapi::jiff::Timestamp;
 
 use crate::condition_reason::{ConditionReason, refused, unreachable};
-use crate::{Event, Rejection};
+use crate::{Event, Rejection, Urgency};
 
 pub(crate) const READY: &str = "Ready";
 pub(crate) const SYNCED: &str = "Synced";
@@ -30,6 +30,30 @@ pub(crate) trait ResourceStatus: Clone + Default + PartialEq {
     /// Returns events for changes outside of the conditions.
     fn other_events(&self, _name: &str, _old: &Self) -> Vec<Event> {
         Vec::new()
+    }
+
+    /// Returns true for an event that every creation would emit. It is left out.
+    fn is_routine(_event: &Event, _old: &Self) -> bool {
+        false
+    }
+
+    /// Returns the status without its measurements of used space.
+    fn without_usage(&self) -> Self;
+
+    /// Returns true if the change from `old` is a step within a creation, for which nobody waits.
+    fn is_passing(&self, _old: &Self) -> bool {
+        false
+    }
+
+    /// Returns the urgency of the change from `old`.
+    fn urgency(&self, old: &Self) -> Urgency {
+        if self.is_passing(old) {
+            Urgency::Passing
+        } else if self.without_usage() == old.without_usage() {
+            Urgency::Usage
+        } else {
+            Urgency::Prompt
+        }
     }
 }
 

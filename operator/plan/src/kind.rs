@@ -11,7 +11,7 @@ use k8s_openapi::jiff::Timestamp;
 use crate::draft::{Draft, ResourceStatus, SYNCED};
 use crate::object::Facts;
 use crate::volume_status::ATTACHMENTS;
-use crate::{Definition, Finalizer, Intent, Plan, Progress, Rejection, Requeue, Seen, events};
+use crate::{Definition, Finalizer, Intent, Plan, Progress, Rejection, Requeue, Seen, Urgency, events};
 
 /// Kind of custom resource that the operator reconciles with the control plane.
 pub(crate) trait Kind: Sized {
@@ -128,8 +128,12 @@ impl<K: Kind> Pass<'_, K> {
         let old = self.object.status();
         let mut events = events::of_transition(old.map_or(&[], |old| old.conditions()), status.conditions());
         events.extend(status.other_events(self.facts.name, old.unwrap_or(&K::Status::default())));
+        events.retain(|event| !K::Status::is_routine(event, old.unwrap_or(&status)));
+        let may_wait = finalizer == Finalizer::Keep && requeue == Requeue::OnChange && events.is_empty();
+        let urgency =
+            old.filter(|old| may_wait && **old != status).map_or(Urgency::Prompt, |old| status.urgency(old));
         // Nobody would read the status of an object that is about to go away.
         let status = Some(status).filter(|status| finalizer != Finalizer::Remove && Some(status) != old);
-        Plan { finalizer, intent: None, events, status, requeue }
+        Plan { finalizer, intent: None, events, status, urgency, requeue }
     }
 }

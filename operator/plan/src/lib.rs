@@ -182,6 +182,8 @@ pub struct Plan<S> {
     pub events: Vec<Event>,
     /// The status that the object should have; `None` leaves it.
     pub status: Option<S>,
+    /// Urgency of `status`. Only a plan with nothing else to do may wait.
+    pub urgency: Urgency,
     /// Time of the next reconciliation.
     pub requeue: Requeue,
 }
@@ -194,9 +196,21 @@ impl<S> Plan<S> {
             intent: None,
             events: Vec::new(),
             status: None,
+            urgency: Urgency::Prompt,
             requeue: Requeue::OnChange,
         }
     }
+}
+
+/// Urgency of the write of a status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Urgency {
+    /// Somebody may wait for the change.
+    Prompt,
+    /// The change is a step within a creation. It is worth a write only if the creation lasts.
+    Passing,
+    /// Only measurements of used space have changed.
+    Usage,
 }
 
 /// Change of our finalizer.

@@ -98,6 +98,8 @@ pub(crate) fn events(old: &VolumeStatus, new: &VolumeStatus) -> Vec<Event> {
                 (EventKind::Normal, "ReplicaAdded", "waits for its first rebuild")
             }
             ReplicaState::Creating => (EventKind::Normal, "ReplicaAdded", "is being created"),
+            // The first replicas of a volume need no rebuild.
+            ReplicaState::Online if state_in(old, replica) == Some(ReplicaState::Creating) => continue,
             ReplicaState::Online => (EventKind::Normal, "ReplicaInSync", "is in sync"),
             ReplicaState::Rebuilding => (EventKind::Normal, "ReplicaRebuilding", "is being rebuilt"),
             ReplicaState::Leaving => (EventKind::Normal, "ReplicaLeaving", "is to be removed"),

@@ -34,6 +34,10 @@ impl ResourceStatus for SnapshotStatus {
         self.snapshot_id.is_some()
     }
 
+    fn without_usage(&self) -> Self {
+        Self { used: None, conditions: space::unmeasured(&self.conditions), ..self.clone() }
+    }
+
     fn other_events(&self, name: &str, old: &Self) -> Vec<Event> {
         integrity::events(&format!("snapshot {name}"), old.integrity.as_ref(), self.integrity.as_ref())
     }

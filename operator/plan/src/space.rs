@@ -1,6 +1,6 @@
 //! The condition that shows the space of a volume or snapshot. Each message begins with a quantity.
 
-use basalt_crds::{Conditions, Status, format_bytes};
+use basalt_crds::{Condition, Conditions, Status, format_bytes};
 use basalt_model::{Bytes, Placement, SpaceUse, VolumeId};
 
 /// The condition that is present, and `True`, once a pool has measured the volume or snapshot.
@@ -21,6 +21,11 @@ pub(crate) fn of_snapshot(conditions: &mut Conditions<'_>, id: VolumeId, space: 
     let Some(space) = space.filter(|space| space.id == id) else { return };
     let message = format!("{} would be freed by its deletion, {}", rounded(space.exclusive), place(space));
     conditions.set(MEASURED, Status::True, "Measured", message);
+}
+
+/// Returns all conditions but [`MEASURED`].
+pub(crate) fn unmeasured(conditions: &[Condition]) -> Vec<Condition> {
+    conditions.iter().filter(|condition| condition.type_ != MEASURED).cloned().collect()
 }
 
 fn place(space: &SpaceUse) -> String {

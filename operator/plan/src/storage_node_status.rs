@@ -50,6 +50,14 @@ impl ResourceStatus for StorageNodeStatus {
     fn was_recorded(&self) -> bool {
         self.cluster_id.is_some()
     }
+
+    fn without_usage(&self) -> Self {
+        let mut status = Self { used: None, volumes: None, ..self.clone() };
+        for pool in &mut status.pools {
+            (pool.used, pool.committed, pool.provisioned) = (None, None, None);
+        }
+        status
+    }
 }
 
 /// Returns the status of an object that is not being deleted.

@@ -64,6 +64,28 @@ impl ResourceStatus for VolumeStatus {
             integrity::events(&format!("volume {name}"), old.integrity.as_ref(), self.integrity.as_ref());
         [replicas::events(old, self), findings, Vec::from_iter(revert::event(old, self))].concat()
     }
+
+    fn is_routine(event: &Event, old: &Self) -> bool {
+        // The target may report that it serves before the other replicas have reported at all.
+        event.reason == "Creating"
+            || (event.reason == "RebuildQueued" && old.phase == Some(VolumePhase::Creating))
+    }
+
+    fn without_usage(&self) -> Self {
+        Self { used: None, conditions: space::unmeasured(&self.conditions), ..self.clone() }
+    }
+
+    fn is_passing(&self, old: &Self) -> bool {
+        let reasons = |status: &Self| {
+            let conditions = space::unmeasured(&status.conditions).into_iter();
+            conditions.map(|it| (it.type_, it.status, it.reason)).collect::<Vec<_>>()
+        };
+        [self.phase, old.phase] == [Some(VolumePhase::Creating); 2]
+            && self.observed_generation == old.observed_generation
+            && (&self.volume_id, &self.owner_uid, self.blank) == (&old.volume_id, &old.owner_uid, old.blank)
+            && self.attachments == old.attachments
+            && reasons(self) == reasons(old)
+    }
 }
 
 /// Returns the reason for a refused placement that more room would not change.

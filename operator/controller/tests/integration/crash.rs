@@ -129,9 +129,28 @@ fn the_end(world: &World) {
 #[tokio::test]
 async fn without_a_crash_each_thing_is_told_once() {
     let world = live(None).await;
-    assert_eq!(world.apiserver.events("a"), ["WaitingForPool", "Creating", "Online", "InTrash"]);
+    assert_eq!(world.apiserver.events("a"), ["WaitingForPool", "Online", "InTrash"]);
     assert_eq!(world.apiserver.events("n-1"), ["NeverConnected", "Online", "NodeHoldsVolumes", "Deleting"]);
     assert_eq!(world.apiserver.events("s"), ["Creating", "Ready", "InTrash"]);
+}
+
+#[tokio::test]
+async fn a_new_volume_costs_few_writes_and_a_restart_none() {
+    let mut world = World::new(None);
+    world.apiserver.create::<StorageNode>("n-1", node_spec("n-1"));
+    work(&mut world).await;
+    world.apiserver.create::<Volume>("a", volume_spec("Delete", "n-1"));
+    let writes = |world: &World| {
+        usize::try_from(world.apiserver.version()).unwrap() + world.apiserver.events("a").len()
+    };
+    let before = writes(&world);
+    work(&mut world).await;
+    let after = writes(&world);
+    assert!(after - before <= 6, "{} writes, with those of the StorageNode", after - before);
+    assert_eq!(world.apiserver.events("a"), ["Online"]);
+    // Each round of work starts a new operator.
+    work(&mut world).await;
+    assert_eq!(writes(&world), after);
 }
 
 #[tokio::test]

@@ -1,6 +1,15 @@
 //! Counts of the writes to Kubernetes.
 
+use basalt_model::SpaceReport;
+use basalt_plan::{Plan, Progress, Urgency, plan_volume};
+
 use super::*;
+
+fn next_plan(world: &World) -> Plan<VolumeStatus> {
+    let object = &world.volumes["v"];
+    let seen = world.control.see_volume(object);
+    plan_volume(object, &world.definition, &seen, &Progress::default(), Default::default())
+}
 
 #[test]
 fn an_outage_writes_nothing_to_objects_without_a_pending_change() {
@@ -24,4 +33,46 @@ fn an_attachment_that_is_under_way_shows_an_outage() {
     world.control.reachable = false;
     world.reconcile_volume("v", Crash::Never);
     assert_eq!(condition(&volume(&world).conditions, "Synced").1, "ControlPlaneUnreachable");
+}
+
+#[test]
+fn a_new_replicated_volume_costs_six_writes_in_any_order_of_reports() {
+    for order in [["m", "n", "o"], ["n", "o", "m"], ["o", "m", "n"]] {
+        let mut world = World::new();
+        for node in order {
+            world.create_node(node);
+        }
+        world.come_to_rest();
+        world.create_volume("v", ReclaimPolicy::Delete);
+        world.change_volume("v", |spec| spec.replicas = Some(3));
+        world.reconcile_volume("v", Crash::Never);
+        // The finalizer and the first status.
+        let mut writes = 2;
+        for node in [order, order].concat() {
+            world.control.report(&node.parse().unwrap());
+            let plan = next_plan(&world);
+            if plan.status.is_some() && plan.urgency == Urgency::Prompt {
+                world.reconcile_volume("v", Crash::Never);
+                assert_eq!(condition(&volume(&world).conditions, "Ready").0, "True", "a passing state");
+                writes += 1;
+            }
+            let is_served = world.control.state.volumes().values().all(|it| it.state.is_served());
+            assert_eq!(condition(&volume(&world).conditions, "Ready").0 == "True", is_served);
+        }
+        assert_eq!(volume(&world).in_sync.as_deref(), Some("3/3"));
+        assert!(writes + world.events["v"].len() <= 6, "{writes} and {:#?}", world.events["v"]);
+    }
+}
+
+#[test]
+fn usage_may_wait_unless_something_else_has_changed() {
+    let mut world = online();
+    world.control.space = Some(SpaceReport { charged: 3 << 20, exclusive: 0, reserved: 0 });
+    world.control.report(&"n".parse().unwrap());
+    assert_eq!(next_plan(&world).urgency, Urgency::Usage);
+    let mut deleted = world.clone();
+    deleted.delete_volume("v");
+    assert_eq!(next_plan(&deleted).urgency, Urgency::Prompt);
+    attachments::attach(&mut world, "a");
+    assert_eq!(next_plan(&world).urgency, Urgency::Prompt);
 }
