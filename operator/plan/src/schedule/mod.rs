@@ -9,6 +9,7 @@ mod expression;
 mod origin;
 pub(crate) mod selection;
 mod snapshots;
+mod spread;
 mod trims;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -198,11 +199,22 @@ impl Pass<'_> {
         self.actions = snapshots.expired(age_seconds);
         self.actions.extend(backups.expired(age_seconds));
 
+        let now = self.now.as_second();
         let mut steps = |run: &Run| {
+            let elapsed = clock - run.start_seconds;
+            let next = calendar.after(run.scheduled_time.0.as_second());
+            let gap = next.map_or(i64::MAX, |next| next - (now - elapsed));
+            let window = spread::window_seconds(observed.volumes.len(), gap);
             let steps = volumes.iter().map(|&volume| match schedule.spec.task {
                 Task::Snapshot => (name(&volume.metadata), snapshots.step(run, volume)),
                 Task::Backup => (name(&volume.metadata), backups.step(run, volume)),
                 Task::Trim => (name(&volume.metadata), trims::step(schedule, run, volume)),
+            });
+            let steps = steps.map(|(volume, step)| match step {
+                Step::Start(_) if elapsed < spread::delay_seconds(volume, window) => {
+                    (volume, Step::Pending("the run ended before the volume's turn".to_owned()))
+                }
+                step => (volume, step),
             });
             steps.collect::<Vec<_>>()
         };

@@ -551,3 +551,23 @@ fn the_last_intact_backup_stays_until_one_after_the_damage_is_verified() {
     assert_eq!(add("Ready", None), "0807 0808 0810 0811 0813 0814");
     assert_eq!(add("Ready", Some("True")), "0814 0815");
 }
+
+#[test]
+fn many_volumes_are_spread_over_a_window_and_few_are_not() {
+    // The counts of snapshots at the start of a run, and after each further 10 s.
+    let counts = |volumes: u32, cron: &str, first_seconds: i64| {
+        let mut world = World::new(&json!({"cron": cron}));
+        for number in 1..volumes {
+            world.add(&format!("v-{number}"), "Online");
+        }
+        [first_seconds, 10, 10, 10].map(|seconds| {
+            world.pass(seconds);
+            world.stored.snapshots.len()
+        })
+    };
+    assert_eq!(counts(100, "*/5 * * * *", 300), [100; 4]);
+    let spread = counts(700, "*/5 * * * *", 300);
+    assert!(spread[0] < 70 && spread.windows(2).all(|pair| pair[1] - pair[0] < 350), "{spread:?}");
+    assert_eq!(spread[3], 700);
+    assert_eq!(counts(700, "* * * * *", 60)[2], 700, "the window is a third of the interval");
+}
