@@ -23,6 +23,7 @@ struct Contents {
     volumes: BTreeMap<VolumeId, Volume>,
     by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
     snapshots: BTreeMap<VolumeId, Snapshot>,
+    snapshots_by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
     nodes: BTreeMap<NodeName, Node>,
     /// Volumes that were released, by the names that they had.
     released_volumes: BTreeMap<VolumeName, BTreeSet<VolumeId>>,
@@ -83,9 +84,8 @@ impl WatchCache {
     #[must_use]
     pub fn snapshots_on(&self, node: &NodeName) -> Option<Vec<Snapshot>> {
         let contents = self.contents();
-        let here =
-            contents.snapshots.values().filter(|snapshot| snapshot.placements().any(|at| at.node == *node));
-        contents.complete.then(|| here.cloned().collect())
+        let ids = contents.snapshots_by_node.get(node).into_iter().flatten();
+        contents.complete.then(|| ids.filter_map(|id| contents.snapshots.get(id)).cloned().collect())
     }
 
     /// The volumes that were released under a name, by id; `None` before everything has been seen.
@@ -207,6 +207,9 @@ impl Contents {
     }
 
     fn insert_snapshot(&mut self, snapshot: Snapshot) {
+        for at in snapshot.placements() {
+            self.snapshots_by_node.entry(at.node.clone()).or_default().insert(snapshot.id);
+        }
         if snapshot.lifecycle == Lifecycle::Released {
             self.released_snapshots.entry(snapshot.name.clone()).or_default().insert(snapshot.id);
         }
@@ -215,6 +218,7 @@ impl Contents {
 
     fn remove_snapshot(&mut self, id: VolumeId) -> Option<Snapshot> {
         let snapshot = self.snapshots.remove(&id)?;
+        snapshot.placements().for_each(|at| take_out(&mut self.snapshots_by_node, &at.node, id));
         take_out(&mut self.released_snapshots, &snapshot.name, id);
         Some(snapshot)
     }

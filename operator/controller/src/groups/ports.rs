@@ -8,7 +8,7 @@ use basalt_client::Reason;
 use basalt_crds::quiesce::Mode;
 use basalt_crds::{GroupSnapshot, GroupSnapshotStatus};
 use basalt_model::{Mutation, NodeName, SnapshotName, VolumeId, VolumeState};
-use basalt_plan::group::attempt::{AttemptError, Ports, Target, deletions};
+use basalt_plan::group::attempt::{AttemptError, Ports, Target, deletions, snapshot_names};
 use basalt_plan::quiesce::Outcome;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
@@ -94,7 +94,16 @@ impl Ports for Groups<'_> {
         if last == 0 {
             return Ok(());
         }
-        let snapshots = self.control.snapshots().all().await?.items;
+        // No cache is read: a snapshot that it lacks would stay permanently, without an object.
+        let mut snapshots = Vec::new();
+        match snapshot_names(group, last) {
+            Some(names) => {
+                for name in names.iter().filter_map(|name| name.parse::<SnapshotName>().ok()) {
+                    snapshots.extend(self.control.get_snapshot(&name).await?);
+                }
+            }
+            None => snapshots = self.control.snapshots().all().await?.items,
+        }
         for deletion in deletions(group, last, snapshots.iter()) {
             self.leadership.within(self.control.change_once(&deletion)).await??;
         }

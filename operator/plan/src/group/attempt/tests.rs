@@ -10,8 +10,9 @@ use basalt_crds::{GroupSnapshot, GroupSnapshotSpec, GroupSnapshotStatus};
 use basalt_model::{Epoch, NodeName, VolumeId};
 use futures::executor::block_on;
 use k8s_openapi::jiff::Timestamp;
+use serde_json::json;
 
-use super::{AttemptError, Ports, Target, take};
+use super::{AttemptError, Ports, Target, member_name, snapshot_names, take};
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
@@ -166,4 +167,22 @@ fn a_blocked_or_failed_attempt_is_made_again_once_its_cause_is_gone() {
     assert_eq!(attempt(&["a", "b"]), "AttemptFailed");
     world.borrow_mut().faults.clear();
     assert_eq!(attempt(&["a", "b"]), "Creating");
+}
+
+#[test]
+fn only_an_unconfirmed_attempt_of_a_selector_needs_a_list() {
+    let group = |spec: serde_json::Value, members: serde_json::Value| -> GroupSnapshot {
+        let (metadata, status) = (json!({"name": "g", "uid": "u"}), json!({"members": members}));
+        serde_json::from_value(json!({"metadata": metadata, "spec": spec, "status": status})).unwrap()
+    };
+    let named = group(json!({"volumes": ["a"]}), json!([]));
+    assert_eq!(
+        snapshot_names(&named, 2),
+        Some(vec![member_name(&named, 1, "a"), member_name(&named, 2, "a")])
+    );
+    let member = json!({"volume": "a", "snapshot": "g-a", "snapshotId": "i"});
+    let confirmed = group(json!({"selector": {}}), json!([member]));
+    assert_eq!(snapshot_names(&confirmed, 1), Some(vec!["g-a".to_owned()]));
+    assert_eq!(snapshot_names(&confirmed, 2), None);
+    assert_eq!(snapshot_names(&group(json!({"selector": {}}), json!([])), 1), None);
 }
