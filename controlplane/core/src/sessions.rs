@@ -1,19 +1,20 @@
 //! Sessions with the nodes' daemons. A session holds the daemon's latest reports. Reconciling it proposes
 //! whatever differs from the replicated state, and pushes the node's desired state if that has changed.
 
-use crate::api::{Hello, NODE_PROTOCOL, NodeMessage, SessionId, SessionRefusal, ToNode, Welcome};
+mod push;
+
+use crate::api::{Hello, NODE_PROTOCOL, NodeMessage, SessionId, SessionRefusal, ToNode};
 use crate::member::Member;
 use crate::pending::{Purpose, Topic};
 use crate::refused::{RefusedDaemons, set_problem};
 use basalt_clock::{Instant, mark, planted};
 use basalt_model::{
     Body, Change, DataKey, Epoch, KeepReservation, Liveness, NewerCopy, Node, NodeName, NodeObserved,
-    ProblemReason, Report, ReportNode, Reservation, Revision, SpaceReport, TrashObserved, VolumeHealth,
-    VolumeId, VolumeObserved,
+    ProblemReason, Report, ReportNode, Reservation, Revision, SentStates, SpaceReport, TrashObserved,
+    VolumeHealth, VolumeId, VolumeObserved,
 };
 use basalt_raft::Disk;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 /// Most deletions of one node that are proposed at a time; each commit brings up the next.
 const CONFIRMATIONS_MAX: usize = 64;
@@ -62,6 +63,7 @@ pub(crate) struct Sessions {
     by_node: BTreeMap<NodeName, SessionId>,
     /// Nodes that are live in the state but have no session, with the start of their absence.
     absent: BTreeMap<NodeName, Instant>,
+    sent: SentStates,
     pub(crate) refused: RefusedDaemons,
     pub(crate) pacer: basalt_model::MeasurementPacer,
 }
@@ -95,6 +97,7 @@ impl Sessions {
         let session = self.sessions.remove(&id)?;
         if self.by_node.get(&session.hello.node) == Some(&id) {
             self.by_node.remove(&session.hello.node);
+            self.sent.forget(&session.hello.node);
         }
         Some(session)
     }
@@ -375,48 +378,6 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    fn welcome(&mut self, id: SessionId) {
-        let (Some(cluster), Some(session)) = (self.state.cluster(), self.sessions.sessions.get_mut(&id))
-        else {
-            return;
-        };
-        session.phase = Phase::Welcomed;
-        let welcome = Welcome {
-            cluster,
-            version: session.version,
-            term: self.group.status().term,
-            heartbeat: self.config.timing.node_heartbeat,
-            timeout: self.config.timing.node_timeout,
-        };
-        self.outputs.nodes.push((id, ToNode::Welcome(welcome)));
-    }
-
-    /// Sends the node's data keys if they have changed. They go first, so that a volume is not locked for a
-    /// moment.
-    fn push_keys(&mut self, id: SessionId, name: &NodeName) {
-        let Some(session) = self.sessions.sessions.get_mut(&id) else { return };
-        let keys = self.data_keys.of_node(&self.state, name);
-        if keys != session.keys {
-            session.keys.clone_from(&keys);
-            self.outputs.nodes.push((id, ToNode::DataKeys { term: self.group.status().term, keys }));
-        }
-    }
-
-    fn push_desired(&mut self, id: SessionId, name: &NodeName) {
-        let (Some(node), Some(session)) = (self.state.nodes().get(name), self.sessions.sessions.get_mut(&id))
-        else {
-            return;
-        };
-        if session.pushed == Some(node.desired) {
-            return;
-        }
-        if let Some(desired) = self.state.desired(name) {
-            session.pushed = Some(node.desired);
-            let term = self.group.status().term;
-            self.outputs.nodes.push((id, ToNode::Desired { term, desired: Arc::new(desired) }));
-        }
-    }
-
     /// Proposes the parts of a daemon's reports that the state does not have yet.
     fn propose_reports(&mut self, id: SessionId, name: &NodeName) {
         let (Some(node), Some(session)) = (self.state.nodes().get(name), self.sessions.sessions.get(&id))
@@ -543,6 +504,7 @@ impl<D: Disk> Member<D> {
 
     /// Marks the sessions that a command's changes affect as dirty.
     pub(crate) fn note_changes(&mut self, changes: &[Change]) {
+        self.sessions.sent.note_changes(&self.state, changes);
         for change in changes {
             match change {
                 Change::Node(name) | Change::NodeRemoved(name) | Change::Desired(name) => {

@@ -1,5 +1,9 @@
 //! Desired state of a node, from the cluster's state.
 
+mod sent;
+
+pub use sent::SentStates;
+
 use crate::command::FeatureLevel;
 use crate::data::{
     AllowedHosts, Attachment, Attachments, DatasetRef, Lifecycle, Replica, Snapshot, Volume, VolumeIdentity,
@@ -21,25 +25,44 @@ use std::net::SocketAddr;
 impl State {
     /// Desired state of a node; `None` for an unknown node or before the bootstrap.
     pub fn desired(&self, name: &NodeName) -> Option<DesiredNode> {
+        self.desired_with(name, self.entries_on(name).collect())
+    }
+
+    /// Builds all entries of a node's desired state: volumes by id, snapshots by id, then saved replicas.
+    fn entries_on(&self, name: &NodeName) -> impl Iterator<Item = DesiredVolume> {
+        let volumes = self.volumes_on(name).filter_map(move |volume| self.volume_entry(volume, name));
+        let snapshots = self.snapshots_on(name).filter_map(move |it| self.snapshot_entry(it, name));
+        volumes.chain(snapshots).chain(self.saved_entries(name))
+    }
+
+    fn volume_entry(&self, volume: &Volume, name: &NodeName) -> Option<DesiredVolume> {
+        // A replica is created with its wrapped key, so that no data is ever stored without it.
+        (!volume.is_going() && !self.keys.awaits_key(volume)).then(|| self.desired_volume(volume, name))
+    }
+
+    fn snapshot_entry(&self, snapshot: &Snapshot, name: &NodeName) -> Option<DesiredVolume> {
+        let awaits_key =
+            snapshot.import.is_some() && snapshot.key.is_some() && self.wrapped_key(snapshot.key).is_none();
+        if snapshot.is_going() || awaits_key {
+            return None;
+        }
+        let (gives_way, is_idle) = (self.may_expend(snapshot, name), self.data.is_expendable(snapshot.id));
+        Some(DesiredVolume {
+            expendable: gives_way && is_idle,
+            in_backup: gives_way && !is_idle,
+            ..self.for_replica(of_snapshot(self, snapshot), snapshot.source, name)
+        })
+    }
+
+    /// Entries of the snapshots that a node takes of its replicas before it deletes them.
+    fn saved_entries(&self, name: &NodeName) -> impl Iterator<Item = DesiredVolume> {
+        self.dropped.saved_on(name).map(move |saved| of_snapshot(self, saved))
+    }
+
+    /// Builds the rest of a node's desired state around these entries.
+    fn desired_with(&self, name: &NodeName, volumes: Vec<DesiredVolume>) -> Option<DesiredNode> {
         let cluster = self.cluster()?;
         let node = self.nodes().get(name)?;
-        let volumes = self.volumes_on(name).filter(|volume| !volume.is_going());
-        // A replica is created with its wrapped key, so that no data is ever stored without it.
-        let volumes = volumes.filter(|volume| !self.keys.awaits_key(volume));
-        let volumes = volumes.map(|volume| self.desired_volume(volume, name));
-        let snapshots = self.snapshots_on(name).filter(|snapshot| !snapshot.is_going());
-        let snapshots = snapshots
-            .filter(|it| it.import.is_none() || it.key.is_none() || self.wrapped_key(it.key).is_some());
-        let snapshots = snapshots.map(|snapshot| {
-            let (gives_way, is_idle) =
-                (self.may_expend(snapshot, name), self.data.is_expendable(snapshot.id));
-            DesiredVolume {
-                expendable: gives_way && is_idle,
-                in_backup: gives_way && !is_idle,
-                ..self.for_replica(of_snapshot(self, snapshot), snapshot.source, name)
-            }
-        });
-        let saved = self.dropped.saved_on(name);
         let kept = self.trash.on(name).filter(|entry| entry.purge.is_none());
         let replica = |tombstone: &Tombstone| self.dropped.get(name, tombstone.volume)?.replica;
         Some(DesiredNode {
@@ -49,7 +72,7 @@ impl State {
             cores: Some(node.spec.cores.clone()),
             listeners: node.spec.listeners.clone(),
             pools: pools(node),
-            volumes: volumes.chain(snapshots).chain(saved.map(|saved| of_snapshot(self, saved))).collect(),
+            volumes,
             tombstones: self
                 .tombstones_on(name)
                 .map(|tombstone| of_tombstone(tombstone, replica(tombstone)))

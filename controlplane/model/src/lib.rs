@@ -67,6 +67,7 @@ pub use data::{
     ReplicationInternal, RevertAction, RevertRefusal, RevertRequest, Reverts, Snapshot, SpaceUse, Volume,
     VolumeChange, VolumeHealth, VolumeIdentity, VolumeObserved, VolumeSpec, VolumeState, former_name,
 };
+pub use desired::SentStates;
 pub use ids::{
     BootId, Bytes, ClusterId, DiskId, DiskPath, Epoch, HostId, HostNqn, Incarnation, InstanceId, InvalidName,
     MemberId, NodeName, ObjectUid, PoolId, PoolName, RequestId, Revision, RunningTime, SnapshotName,

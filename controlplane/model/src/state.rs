@@ -208,7 +208,7 @@ impl State {
     /// replicas, in this sequence.
     pub fn tombstones_on(&self, node: &NodeName) -> impl Iterator<Item = &Tombstone> {
         let forgotten = self.nodes.get(node).into_iter().flat_map(|node| &node.forgotten);
-        let going = self.data.datasets_on(node).filter_map(|dataset| match dataset.lifecycle {
+        let going = self.data.going_on(node).filter_map(|dataset| match dataset.lifecycle {
             Lifecycle::Deleting(tombstone) => Some(tombstone),
             Lifecycle::Active | Lifecycle::Released => None,
         });

@@ -3,7 +3,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+    atomic::{AtomicU64, Ordering},
 };
 
 use basalt_client::status_words;
@@ -12,7 +12,7 @@ use basalt_model::{BootId, MemberId};
 use basalt_proto::node::{self as proto, control_message, node_message, node_session_server::NodeSession};
 use basalt_wire::{
     WireError,
-    session::{decode_report, delta},
+    session::{decode_report, delta, encode_desired},
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -67,17 +67,8 @@ impl NodeSession for NodeSessionService {
             shared: Arc::clone(&shared),
             hello: None,
         };
-        let writer = Writer {
-            driver: self.driver.clone(),
-            node,
-            from_member,
-            out,
-            shared,
-            sent: None,
-            route,
-            calls,
-            term: 0,
-        };
+        let writer =
+            Writer { driver: self.driver.clone(), node, from_member, out, shared, route, calls, term: 0 };
         tokio::spawn(async move {
             tokio::select! {
                 () = reader.run(stream) => {}
@@ -97,8 +88,6 @@ struct Shared {
     revision: AtomicU64,
     /// The highest term that the daemon said it has seen.
     term: AtomicU64,
-    /// True if the hello offered to take deltas.
-    takes_deltas: AtomicBool,
 }
 
 /// Half of a session that carries messages from the daemon to the member.
@@ -156,7 +145,6 @@ impl Reader {
                     return Err(self.other_identity(&hello.node_name));
                 }
                 let decoded = node_wire::decode_hello(&hello, message.revision).map_err(invalid)?;
-                self.shared.takes_deltas.store(decoded.features.contains(delta::FEATURE), Ordering::Relaxed);
                 self.hello = Some((hello.software_version, decoded.boot));
                 NodeMessage::Hello(decoded)
             }
@@ -193,8 +181,6 @@ struct Writer {
     from_member: mpsc::Receiver<ToNode>,
     out: mpsc::Sender<Result<proto::ControlMessage, Status>>,
     shared: Arc<Shared>,
-    /// Desired state that was sent last.
-    sent: Option<Arc<delta::DesiredNode>>,
     route: Arc<Route>,
     calls: mpsc::Receiver<proto::NodeCall>,
     /// Term of the welcome.
@@ -266,12 +252,10 @@ impl Writer {
                 (term, control_message::Body::Refusal(node_wire::encode_refusal(&refusal, leader)))
             }
             ToNode::Desired { term, desired } => {
-                self.shared.revision.fetch_max(desired.revision.index, Ordering::Relaxed);
-                let base = self.sent.replace(Arc::clone(&desired));
-                let base = base.filter(|_| self.shared.takes_deltas.load(Ordering::Relaxed));
-                let body = control_message::Body::DesiredState(delta::encode(base.as_deref(), &desired));
-                // The revision of exactly this state, so that the daemon can refuse an old one.
-                return proto::ControlMessage { term, revision: desired.revision.index, body: Some(body) };
+                return self.desired(term, desired.revision.index, encode_desired(&desired));
+            }
+            ToNode::DesiredDelta { term, delta: changes } => {
+                return self.desired(term, changes.state.revision.index, delta::encode(&changes));
             }
             ToNode::DataKeys { term, keys } => {
                 (term, control_message::Body::DataKeys(basalt_wire::keys::encode_data_keys(&keys)))
@@ -283,6 +267,12 @@ impl Writer {
         };
         let revision = self.shared.revision.load(Ordering::Relaxed);
         proto::ControlMessage { term, revision, body: Some(body) }
+    }
+
+    /// Wraps a desired state with its own revision, so that the daemon can refuse an old one.
+    fn desired(&self, term: u64, revision: u64, state: proto::DesiredState) -> proto::ControlMessage {
+        self.shared.revision.fetch_max(revision, Ordering::Relaxed);
+        proto::ControlMessage { term, revision, body: Some(control_message::Body::DesiredState(state)) }
     }
 
     fn leader_address(&self, leader: MemberId) -> Option<String> {

@@ -27,6 +27,9 @@ pub struct Run {
 }
 
 impl Delta {
+    /// Feature in the hello of a daemon that takes deltas.
+    pub const FEATURE: &str = "desired-deltas";
+
     /// Encodes `state` against `base`.
     #[must_use]
     pub fn between(base: &DesiredNode, state: &DesiredNode) -> Self {

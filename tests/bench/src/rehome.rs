@@ -171,6 +171,7 @@ impl Cluster {
         for (session, message) in outputs.nodes {
             match message {
                 ToNode::Desired { desired, .. } => drop(newest.insert(session, desired)),
+                ToNode::DesiredDelta { .. } => bail!("a daemon that takes no deltas was sent one"),
                 ToNode::Refused(refusal) => bail!("a daemon was refused: {refusal}"),
                 ToNode::Welcome(_) | ToNode::DataKeys { .. } | ToNode::HeartbeatAck { .. } => {}
             }

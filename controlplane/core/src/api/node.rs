@@ -1,6 +1,6 @@
 //! Messages between daemons and members.
 
-use basalt_desired::DesiredNode;
+use basalt_desired::{Delta, DesiredNode};
 use basalt_model::{
     BootId, ClusterId, DataKey, FeatureLevel, InstanceId, MemberId, NodeName, Report, Revision,
 };
@@ -54,6 +54,13 @@ pub enum ToNode {
         term: u64,
         /// The state; see [`DesiredNode::revision`].
         desired: Arc<DesiredNode>,
+    },
+    /// Desired state of the node, against the one before. Only for a daemon with [`Delta::FEATURE`].
+    DesiredDelta {
+        /// The leader's term.
+        term: u64,
+        /// The delta.
+        delta: Arc<Delta>,
     },
     /// Data keys of the node's encrypted volumes, as far as the leader has them.
     DataKeys {

@@ -177,6 +177,11 @@ impl Data {
         self.ids_on(node).filter_map(|id| self.dataset(id))
     }
 
+    /// Volumes, then snapshots on a node that are being deleted.
+    pub(crate) fn going_on(&self, node: &NodeName) -> impl Iterator<Item = DatasetRef<'_>> {
+        self.index.going.get(node).into_iter().flatten().filter_map(|(_, id)| self.dataset(*id))
+    }
+
     pub(super) fn dataset_mut(&mut self, id: VolumeId) -> Option<DatasetMut<'_>> {
         let volume = self.volumes.get_mut(&id).map(Volume::dataset_mut);
         volume.or_else(|| self.snapshots.get_mut(&id).map(Snapshot::dataset_mut))

@@ -21,6 +21,8 @@ pub(super) struct Index {
     pub(super) clones_by_origin: Table<VolumeId, BTreeSet<VolumeId>>,
     pub(super) released_volumes: BTreeSet<VolumeId>,
     pub(super) released_snapshots: BTreeSet<VolumeId>,
+    /// Volumes, then snapshots (`true`) that are being deleted, by node.
+    pub(super) going: BTreeMap<NodeName, BTreeSet<(bool, VolumeId)>>,
     /// Volumes and snapshots by their key.
     pub(super) by_key: Table<KeyId, BTreeSet<VolumeId>>,
     pub(super) claims: BTreeMap<Placement, CommittedSpace>,
@@ -61,6 +63,14 @@ impl Index {
         if *dataset.lifecycle == Lifecycle::Released {
             let is_volume = matches!(dataset.kind, Kind::Volume(_));
             list(if is_volume { &mut self.released_volumes } else { &mut self.released_snapshots });
+        }
+        for placement in dataset.replicas.placements().filter(|_| dataset.is_going()) {
+            let key = (dataset.is_snapshot(), id);
+            edit(
+                &mut self.going,
+                &placement.node,
+                |keys| if adds { keys.insert(key) } else { keys.remove(&key) },
+            );
         }
 
         match dataset.kind {

@@ -8,15 +8,14 @@ use super::{decode_desired, encode_desired};
 use crate::WireError;
 
 /// Feature in the hello of a daemon that takes deltas.
-pub const FEATURE: &str = "desired-deltas";
+pub const FEATURE: &str = Delta::FEATURE;
 
-/// Encodes a state: whole, unless it has a `base`.
+/// Encodes a delta.
 #[must_use]
-pub fn encode(base: Option<&DesiredNode>, desired: &DesiredNode) -> DesiredState {
-    let Some(base) = base else { return encode_desired(desired) };
-    let Delta { state, unchanged } = Delta::between(base, desired);
-    let run = |Run { from, to, count }| VolumeRun { from: from as u64, to: to as u64, count: count as u64 };
-    DesiredState { unchanged: unchanged.into_iter().map(run).collect(), ..encode_desired(&state) }
+pub fn encode(Delta { state, unchanged }: &Delta) -> DesiredState {
+    let run =
+        |&Run { from, to, count }: &Run| VolumeRun { from: from as u64, to: to as u64, count: count as u64 };
+    DesiredState { unchanged: unchanged.iter().map(run).collect(), ..encode_desired(state) }
 }
 
 /// Decodes a whole state or a delta. `index` is the revision in the message's envelope.

@@ -125,6 +125,7 @@ impl World {
                 self.close_at_member(number, id);
             }
             Some(ToNode::HeartbeatAck { .. }) => {}
+            Some(ToNode::DesiredDelta { .. }) => unreachable!("the daemon's hello offers no deltas"),
             Some(ToNode::DataKeys { keys, .. }) => daemon.body.data_keys(keys),
             Some(ToNode::Desired { desired, .. }) => {
                 event!("daemon {number} is told revision {}", desired.revision);
