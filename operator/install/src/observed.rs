@@ -69,6 +69,8 @@ pub struct ControlView {
     pub cordons: BTreeMap<String, CordonView>,
     /// Nodes that have a replica of the same volume or snapshot, by node.
     pub peers: BTreeMap<String, BTreeSet<String>>,
+    /// Nodes with a replica of a mirrored volume that is not in sync, or not in service.
+    pub lagging: BTreeSet<String>,
     /// Names of the volumes whose guests lose them at a restart of the daemon, by its node.
     pub guests: BTreeMap<String, String>,
     /// Lost nodes, vacant disks and used member ids.

@@ -241,7 +241,9 @@ impl Situation<'_> {
             Some((name, reason)) => Step::Pause(format!(
                 "{subject} waits for node {node} to catch up, and for a stuck rebuild of volume/{name}: {reason}; fix that, or add cordon/{node} to spec.upgrade.tolerate"
             )),
-            None => Step::Wait(format!("{subject} waits for node {node}: {why}")),
+            None => Step::Wait(format!(
+                "{subject} waits for node {node}: {why}; if that lasts, add cordon/{node} to spec.upgrade.tolerate"
+            )),
         })
     }
 

@@ -123,6 +123,7 @@ async fn view(client: &Client, detail: Detail) -> Result<Option<ControlView>, Cl
         released,
         cordons: cordons.iter().map(|(node, cordon)| (node.to_string(), cordon_view(cordon))).collect(),
         peers: peers(&volumes, &snapshots),
+        lagging: lagging(&volumes),
         guests: guests(&nodes, &volumes),
         machines,
         problems: problems(&nodes, &volumes),
@@ -150,6 +151,12 @@ fn peers(volumes: &[Volume], snapshots: &[Snapshot]) -> BTreeMap<String, BTreeSe
     let owned =
         |others: BTreeSet<&str>| -> BTreeSet<String> { others.into_iter().map(str::to_owned).collect() };
     peers.into_iter().map(|(node, others)| (node.to_owned(), owned(others))).collect()
+}
+
+/// Returns [`ControlView::lagging`].
+fn lagging(volumes: &[Volume]) -> BTreeSet<String> {
+    let replicas = volumes.iter().filter(|it| it.is_mirrored()).flat_map(|it| it.replica_views());
+    replicas.filter(|view| !view.state.is_usable()).map(|view| view.placement.node.to_string()).collect()
 }
 
 /// Returns the volumes with vfio-user guests, by the running node of their socket.

@@ -80,7 +80,8 @@ impl Situation<'_> {
     }
 
     /// Returns `first` and the daemons of its zone that can go with it. The first daemon of an upgrade goes
-    /// alone, so that a broken program reaches only one node.
+    /// alone, so that a broken program reaches only one node. So does a lagging node: its cordon would last
+    /// until its replicas are in sync, which may be never.
     fn form_batch(&self, first: &Unit, control: &ControlView) -> Option<Vec<String>> {
         let (head, zone) = first.storage_node.as_ref().zip(first.zone.as_ref())?;
         let is_tried = self.units.iter().any(|unit| {
@@ -90,6 +91,7 @@ impl Situation<'_> {
         let is_fit = |node: &str| {
             control.nodes.contains(node)
                 && !control.cordons.contains_key(node)
+                && !control.lagging.contains(node)
                 && !control.guests.contains_key(node)
                 && !["daemon", "node"]
                     .iter()

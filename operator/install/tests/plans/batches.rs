@@ -121,3 +121,10 @@ fn only_an_upgrade_needs_the_volumes_and_only_a_batch_the_snapshots() {
         assert_eq!(run_to(&mut world, words).needs, needs, "{words}");
     }
 }
+
+#[test]
+fn a_node_with_a_replica_that_is_not_in_sync_goes_alone() {
+    let mut world = upgrading();
+    world.lagging.insert("e".to_owned());
+    assert_eq!(restarts(&mut world, 4), ["a", "cg", "e", "ik"]);
+}

@@ -34,6 +34,7 @@ pub(crate) struct World {
     pub(crate) cordons: BTreeMap<String, CordonView>,
     pub(crate) needed: BTreeSet<String>,
     pub(crate) peers: BTreeMap<String, BTreeSet<String>>,
+    pub(crate) lagging: BTreeSet<String>,
     /// True if the control plane does not answer, whatever its pods say.
     pub(crate) silent: bool,
     /// Names of pods, and images, that never become ready; and of nodes that reject pulls.
@@ -96,6 +97,7 @@ impl World {
             cordons: BTreeMap::new(),
             needed: BTreeSet::new(),
             peers: BTreeMap::new(),
+            lagging: BTreeSet::new(),
             silent: false,
             failing,
             history,
@@ -294,6 +296,7 @@ impl World {
             nodes: self.storage.clone(),
             cordons: self.cordons.clone(),
             peers: self.peers.clone(),
+            lagging: self.lagging.clone(),
             machines: self.group.view(),
             problems: self.problems.clone(),
             replicated: self.replicated.clone(),
