@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::upgrade::{Health, Pull, Unit};
 use crate::workloads::{self, Component, IMAGE, REVISION, WORKLOAD, Workload};
-use crate::{Action, Holder, Observed, members};
+use crate::{Action, Holder, Machine, Observed, members};
 
 /// Annotation of a pod whose image was changed in place: the id of the previous container, whose readiness
 /// does not count.
@@ -111,13 +111,14 @@ impl Slot<'_> {
             )),
         };
         let storage_node = self.node.filter(|_| component == Component::Daemon).map(str::to_owned);
-        let zone = storage_node.as_ref().and_then(|node| self.observed.machines.get(node)?.zone().cloned());
+        let machine = storage_node.as_ref().and_then(|node| self.observed.machines.get(node));
         (
             Unit {
                 subject,
                 component,
                 storage_node,
-                zone,
+                zone: machine.and_then(Machine::zone).cloned(),
+                is_drained: machine.is_some_and(Machine::is_drained),
                 health,
                 is_stranded: health != Health::Unreachable && self.is_stranded(),
                 outdated: self.is_outdated().then(|| self.pull()),

@@ -42,6 +42,8 @@ pub(crate) struct Unit {
     pub(crate) storage_node: Option<String>,
     /// Zone of the node, for a daemon.
     pub(crate) zone: Option<String>,
+    /// True for a daemon whose Node is cordoned, or drained by an autoscaler.
+    pub(crate) is_drained: bool,
     pub(crate) health: Health,
     /// True for a member that is out of the group and listens at an address that its node does not have.
     pub(crate) is_stranded: bool,

@@ -33,7 +33,12 @@ impl Situation<'_> {
     pub(super) fn batch(&self, progress: &UpgradeStatus) -> Vec<(usize, &Unit)> {
         let is_listed =
             |unit: &Unit| unit.storage_node.as_ref().is_some_and(|it| progress.batch.contains(it));
-        self.due().filter(|(_, unit)| is_listed(unit)).collect()
+        self.candidates().filter(|(_, unit)| is_listed(unit)).collect()
+    }
+
+    /// Returns the due units that may be in a batch. The cordon of a drained node belongs to its drain.
+    fn candidates(&self) -> impl Iterator<Item = (usize, &Unit)> {
+        self.due().filter(|(_, unit)| !unit.is_drained)
     }
 
     /// Removes the nodes that have restarted, or that may no longer go with the others. Returns a wait if
@@ -98,9 +103,10 @@ impl Situation<'_> {
                     .any(|kind| self.problems.contains_key(&format!("{kind}/{node}")))
                 && !matches!(self.before_stop(node), Some(Step::Wait(_) | Step::Pause(_)))
         };
-        let others = self.due().filter(|(_, unit)| unit.zone.as_ref() == Some(zone));
+        let others = self.candidates().filter(|(_, unit)| unit.zone.as_ref() == Some(zone));
         let others = others.filter_map(|(_, unit)| unit.storage_node.as_ref()).filter(|node| *node != head);
-        (is_tried && is_fit(head)).then(|| select(control, std::iter::once(head).chain(others), is_fit))
+        (is_tried && !first.is_drained && is_fit(head))
+            .then(|| select(control, std::iter::once(head).chain(others), is_fit))
     }
 
     /// Returns the reason why the daemon of a cordoned node may not stop yet.

@@ -42,6 +42,12 @@ fn restarts(world: &mut World, count: usize) -> Vec<String> {
     (0..count).map(next).collect()
 }
 
+/// Cordons a Node of zone 1 in Kubernetes.
+fn drain(world: &mut World, node: &str) {
+    let labels = json!({ZONE_LABEL: "zone-1"});
+    world.node_with(node, labels, "True", |it| it["spec"]["unschedulable"] = json!(true));
+}
+
 fn share(world: &mut World, left: &str, right: &str) {
     for (node, peer) in [(left, right), (right, left)] {
         world.peers.entry(node.to_owned()).or_default().insert(peer.to_owned());
@@ -97,9 +103,7 @@ fn the_next_batch_waits_until_the_last_has_caught_up() {
 fn a_pause_ends_the_cordons_except_that_of_a_drain() {
     let mut world = upgrading();
     run_to(&mut world, "cordoning the nodes c, e");
-    world.node_with("e", json!({ZONE_LABEL: "zone-1"}), "True", |it| {
-        it["spec"]["unschedulable"] = json!(true)
-    });
+    drain(&mut world, "e");
     world.spec().upgrade = parse(json!({"paused": true}));
     let plan = world.tick(usize::MAX);
     assert_eq!(plan.status.phase, Some(Paused));
@@ -127,4 +131,14 @@ fn a_node_with_a_replica_that_is_not_in_sync_goes_alone() {
     let mut world = upgrading();
     world.lagging.insert("e".to_owned());
     assert_eq!(restarts(&mut world, 4), ["a", "cg", "e", "ik"]);
+}
+
+#[test]
+fn a_drained_node_joins_no_batch_and_leaves_its_batch() {
+    let mut world = upgrading();
+    drain(&mut world, "e");
+    run_to(&mut world, "cordoning the nodes c, g");
+    drain(&mut world, "g");
+    run_to(&mut world, "daemon/c waits for node g, which is released for a drain");
+    assert_eq!(Vec::from_iter(world.cordons.keys()), ["g"]);
 }
