@@ -112,6 +112,13 @@ pub enum Action {
 #[must_use]
 pub fn plan(observed: &Observed) -> Plan {
     let mut plan = Plan { firewall: firewall::settings(observed), ..plan_installation(observed) };
+    // A pause may last, and cordons would hold back drains and new replicas.
+    if plan.status.phase == Some(ClusterPhase::Paused)
+        && let Some(progress) = &mut plan.status.upgrade
+    {
+        progress.batch.clear();
+    }
+    plan.actions.extend(ended_cordons(observed, &plan.status));
     plan.firewall_tests = firewall_tests::steps(observed, &plan.firewall);
     let generation = observed.cluster.metadata.generation.unwrap_or_default();
     let mut conditions = Conditions::new(&plan.status.conditions, generation, observed.now);
@@ -300,7 +307,6 @@ fn advance_upgrade(observed: &Observed, workloads: &[Workload], plan: &mut Plan)
     plan.actions.extend(pulls(observed, &slots));
     let step = upgrade::next(&situation, &mut plan.status.upgrade);
     plan.needs = needs(observed, &plan.status, &step);
-    plan.actions.extend(ended_cordons(observed, &plan.status));
     // An upgrade that the spec has paused waits for no pod.
     if step == Step::Done || !policy.paused {
         let unready = units.iter().filter(|unit| unit.health != Health::Ready);

@@ -118,15 +118,10 @@ pub(crate) fn next(situation: &Situation<'_>, state: &mut Option<UpgradeStatus>)
         progress.known_problems.retain(|subject| situation.problems.contains_key(subject));
     }
     let step = situation.step(&mut progress);
-    match &step {
-        Step::Restart(indexes) => {
-            progress.step = Some(subjects(situation.units, indexes));
-            progress.since = Time(situation.now);
-            progress.healthy_since = None;
-        }
-        // A pause may last, and cordons would hold back drains and new replicas.
-        Step::Pause(_) => progress.batch.clear(),
-        _ => (),
+    if let Step::Restart(indexes) = &step {
+        progress.step = Some(subjects(situation.units, indexes));
+        progress.since = Time(situation.now);
+        progress.healthy_since = None;
     }
     *state = (step != Step::Done).then_some(progress);
     step

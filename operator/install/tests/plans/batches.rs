@@ -142,3 +142,12 @@ fn a_drained_node_joins_no_batch_and_leaves_its_batch() {
     run_to(&mut world, "daemon/c waits for node g, which is released for a drain");
     assert_eq!(Vec::from_iter(world.cordons.keys()), ["g"]);
 }
+
+#[test]
+fn a_spec_that_cannot_be_followed_ends_the_cordons() {
+    let mut world = upgrading();
+    run_to(&mut world, "cordoning the nodes c, e");
+    world.observed.supported_level = 19;
+    run_to(&mut world, "this version cannot run");
+    assert!(world.cordons.is_empty());
+}
