@@ -1,6 +1,7 @@
 //! Sessions with the nodes' daemons. A session holds the daemon's latest reports. Reconciling it proposes
 //! whatever differs from the replicated state, and pushes the node's desired state if that has changed.
 
+mod differing;
 mod push;
 
 use crate::api::{Hello, NODE_PROTOCOL, NodeMessage, SessionId, SessionRefusal, ToNode};
@@ -39,6 +40,8 @@ struct Session {
     last_heard: Instant,
     observed: Option<NodeObserved>,
     volumes: BTreeMap<VolumeId, VolumeObserved>,
+    /// Ids whose report may differ from the state's, or be missing. A reconcile looks at no others.
+    differing: BTreeSet<VolumeId>,
     deleted: BTreeMap<VolumeId, u64>,
     reservations: BTreeMap<VolumeId, (Epoch, Reservation)>,
     trash: BTreeMap<VolumeId, TrashObserved>,
@@ -170,6 +173,7 @@ impl<D: Disk> Member<D> {
                     last_heard: self.now.monotonic,
                     observed: None,
                     volumes: BTreeMap::new(),
+                    differing: BTreeSet::new(),
                     deleted: BTreeMap::new(),
                     reservations: BTreeMap::new(),
                     trash: BTreeMap::new(),
@@ -234,6 +238,7 @@ impl<D: Disk> Member<D> {
         session.last_heard = now;
         session.reported = report.revision;
         session.dirty = true;
+        session.note_report(&self.state, &report);
         match (session.phase, report.full) {
             (Phase::Binding, _) | (Phase::Welcomed, false) => {
                 return self.refuse(id, SessionRefusal::Protocol);
@@ -256,6 +261,7 @@ impl<D: Disk> Member<D> {
         let ours: BTreeSet<VolumeId> = self.state.ids_on(node).collect();
         session.volumes.extend(report.volumes.into_iter().filter(|(id, _)| ours.contains(id)));
         session.volumes.retain(|id, _| ours.contains(id));
+        session.differing.retain(|id| ours.contains(id));
         session.space.extend(report.space);
         session.space.retain(|id, _| ours.contains(id));
         let ordered: BTreeSet<VolumeId> = self.state.tombstones_on(node).map(|order| order.volume).collect();
@@ -374,6 +380,7 @@ impl<D: Disk> Member<D> {
         self.push_keys(id, &name);
         self.push_desired(id, &name);
         if phase == Phase::Synced {
+            self.sessions.narrow_differing(&self.state, id);
             self.propose_reports(id, &name);
         }
     }
@@ -457,14 +464,15 @@ impl<D: Disk> Member<D> {
     /// Builds the node's report from its session. Volumes that the daemon has stopped reporting become
     /// unavailable.
     fn report_of(&self, session: &Session, node: &Node) -> ReportNode {
-        let unknown = session.volumes.iter().filter(|(id, seen)| {
+        let reported = session.differing.iter().filter_map(|id| session.volumes.get_key_value(id));
+        let unknown = reported.filter(|(id, seen)| {
             let known = self.state.last_report(&node.name, **id);
             // With an unapplied change, the generation does not show whether a report predates the deletion.
             let may_be_stale = seen.shortfall.is_some() && session.reported < node.desired;
             known != Some(*seen) && !(may_be_stale && known.is_some_and(VolumeObserved::is_returning))
         });
         let mut volumes: BTreeMap<_, _> = unknown.map(|(id, seen)| (*id, seen.clone())).collect();
-        for id in self.state.ids_on(&node.name).filter(|id| !session.volumes.contains_key(id)) {
+        for id in session.differing.iter().copied().filter(|id| !session.volumes.contains_key(id)) {
             let Some(seen) = self.state.last_report(&node.name, id).filter(|seen| !seen.is_returning())
             else {
                 continue;
@@ -505,6 +513,7 @@ impl<D: Disk> Member<D> {
     /// Marks the sessions that a command's changes affect as dirty.
     pub(crate) fn note_changes(&mut self, changes: &[Change]) {
         self.sessions.sent.note_changes(&self.state, changes);
+        self.sessions.note_differing(&self.state, changes);
         for change in changes {
             match change {
                 Change::Node(name) | Change::NodeRemoved(name) | Change::Desired(name) => {

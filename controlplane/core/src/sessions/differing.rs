@@ -1,0 +1,51 @@
+//! Dirty set of a session: the entries whose report may differ from the state. An id joins when its report or
+//! its record changes, and leaves only when both are equal. So a lost proposal is repeated.
+
+use super::{Phase, Session, Sessions};
+use crate::api::SessionId;
+use basalt_clock::mark;
+use basalt_model::{Change, Report, State, VolumeId};
+
+impl Session {
+    /// Notes the entries in which a report differs from the reports before. Call it before it is merged.
+    pub(super) fn note_report(&mut self, state: &State, report: &Report) {
+        if self.phase != Phase::Synced {
+            self.differing.extend(state.ids_on(&self.hello.node));
+        }
+        let changed = report.volumes.iter().filter(|(id, seen)| self.volumes.get(*id) != Some(*seen));
+        let gone = self.volumes.keys().filter(|id| report.full && !report.volumes.contains_key(*id));
+        self.differing.extend(changed.map(|(id, _)| id).chain(gone).copied());
+    }
+}
+
+impl Sessions {
+    /// Notes the volumes and snapshots that a command has changed, in the sessions of their nodes.
+    pub(super) fn note_differing(&mut self, state: &State, changes: &[Change]) {
+        for change in changes {
+            let (Change::Volume(id) | Change::Snapshot(id)) = change else { continue };
+            let of_volume = state.volumes().get(id).into_iter().flat_map(|it| it.placements());
+            let of_snapshot = state.snapshots().get(id).into_iter().flat_map(|it| it.placements());
+            for placement in of_volume.chain(of_snapshot) {
+                let session = self.by_node.get(&placement.node).and_then(|it| self.sessions.get_mut(it));
+                if let Some(session) = session.filter(|session| session.phase == Phase::Synced) {
+                    session.differing.insert(*id);
+                }
+            }
+        }
+    }
+
+    /// Drops the ids whose report equals the state's.
+    pub(super) fn narrow_differing(&mut self, state: &State, id: SessionId) {
+        let Some(Session { hello, volumes, differing, .. }) = self.sessions.get_mut(&id) else { return };
+        let differs = |id: &VolumeId| state.last_report(&hello.node, *id) != volumes.get(id);
+        differing.retain(|id| {
+            mark!("report-entry-compared");
+            differs(id)
+        });
+        debug_assert!(
+            state.ids_on(&hello.node).all(|id| differing.contains(&id) || !differs(&id)),
+            "a difference in the report of {} was missed",
+            hello.node
+        );
+    }
+}
