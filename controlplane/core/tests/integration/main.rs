@@ -4,6 +4,7 @@
 mod belonging;
 mod cluster;
 mod cordons;
+mod counts;
 mod floor;
 mod measurements;
 mod replay;

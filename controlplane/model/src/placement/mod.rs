@@ -147,6 +147,7 @@ impl Request<'_> {
         let mut fits = Vec::new();
         for node in nodes {
             for (pool, spec) in &node.spec.pools {
+                basalt_clock::mark!("pool-considered");
                 refused.pools += 1;
                 let online = node.pool(pool).filter(|pool| pool.health == PoolHealth::Online);
                 match online {

@@ -251,6 +251,7 @@ impl Scheduler {
         for reviewed in 0..REVIEWS_MAX {
             let spent = (reviewed * SHARES / REVIEWS_MAX).max(decisions.len() * SHARES / DECISIONS_MAX);
             let Some(id) = self.reviews.pop(spent) else { break };
+            basalt_clock::mark!("dataset-reviewed");
             self.rekeys.note(state, id);
             let steps = self.review(state, id, now, &mut batch, random);
             decisions.extend(Decision::new(state, id, steps));

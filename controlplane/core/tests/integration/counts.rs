@@ -1,0 +1,182 @@
+//! Counts of the leader's work for one change, in a small and a large cluster. Run with `--nocapture` for the
+//! table. All volumes have one replica on the first node, so that only the size differs between two clusters.
+
+use crate::world::*;
+use basalt_clock::fault::{record_marks, take_marks};
+use basalt_core::*;
+use basalt_desired::{Delta, DesiredNode};
+use basalt_model::*;
+use std::collections::BTreeMap;
+
+/// Steps of the world in one second.
+const SECOND: u32 = 100;
+/// Counts that may grow by a fifth at most.
+const BOUNDED: [&str; 4] = ["commands", "entries-sent", "desired-entry-built", "report-entry-compared"];
+/// Counts that grow: a placement looks at every pool, and a change of a node reviews all of its entries.
+const GROWING: [&str; 2] = ["pool-considered", "dataset-reviewed"];
+
+type Counts = BTreeMap<&'static str, u64>;
+
+#[test]
+fn the_work_for_a_change_does_not_grow_with_the_nodes() {
+    compare(Rig::new(5, 10), Rig::new(500, 10));
+}
+
+#[test]
+fn the_work_for_a_change_does_not_grow_with_the_entries_of_a_node() {
+    compare(Rig::new(5, 10), Rig::new(5, 2_000));
+}
+
+fn compare(mut small: Rig, mut large: Rig) {
+    let mut excess = Vec::new();
+    for ((change, few), (_, many)) in small.measure().into_iter().zip(large.measure()) {
+        assert!(
+            few["commands"] > 0 && few["desired-entry-built"] + few["report-entry-compared"] > 0,
+            "{change}"
+        );
+        for name in BOUNDED.into_iter().chain(GROWING) {
+            let row = format!("{change:10}{name:24}{:6}{:6}", few[name], many[name]);
+            println!("{row}");
+            if BOUNDED.contains(&name) && many[name] * 5 > few[name] * 6 {
+                excess.push(row);
+            }
+        }
+    }
+    assert!(excess.is_empty(), "{excess:#?}");
+    assert_eq!(large.count(None, 10 * SECOND)["commands"], 0, "commands while idle");
+}
+
+/// One member, with daemons that take deltas and do everything at once. Node `nN` has the session N.
+struct Rig {
+    world: World,
+    nodes: u64,
+    desired: BTreeMap<SessionId, DesiredNode>,
+    entries_sent: u64,
+}
+
+impl Rig {
+    fn new(nodes: u64, volumes: u64) -> Self {
+        let mut world = World::new(92, 1);
+        world.configs.get_mut(&1).unwrap().limits = Limits::default();
+        world.start_empty(1);
+        world.wait_settled(1);
+        let mut rig = Self { world, nodes, desired: BTreeMap::new(), entries_sent: 0 };
+        (0..nodes).for_each(|number| rig.ask(put_node(&format!("n{number}"))));
+        rig.play(SECOND);
+        for number in 0..nodes {
+            let NodeMessage::Hello(mut hello) = hello(&format!("n{number}"), number.into()) else { panic!() };
+            hello.features.insert(Delta::FEATURE.to_owned());
+            rig.world.say(1, number, NodeMessage::Hello(hello));
+        }
+        rig.play(SECOND);
+        for number in 0..volumes {
+            rig.ask(create_volume(&format!("v{number}"), 10));
+            if number % 250 == 249 {
+                rig.play(1);
+            }
+        }
+        rig.play(SECOND);
+        rig
+    }
+
+    fn state(&self) -> &State {
+        self.world.members[&1].state()
+    }
+
+    /// Counts the work for each kind of change. The first round takes up the work that the setup has left.
+    fn measure(&mut self) -> Vec<(&'static str, Counts)> {
+        self.round(0);
+        self.round(1)
+    }
+
+    fn round(&mut self, number: u8) -> Vec<(&'static str, Counts)> {
+        let name = |text: &str| VolumeName::new(text).unwrap();
+        let uid = |text: &str| Some(ObjectUid::new(format!("uid-{text}")).unwrap());
+        let (old, new) = (format!("v{number}"), format!("new{number}"));
+        let socket = Attachment {
+            node: node_name("n0"),
+            host_nqn: HostNqn::new(format!("{}n0", Attachment::SOCKET_NQN_PREFIX)).unwrap(),
+            host_id: HostId::from_bytes([1; 16]),
+            read_only: false,
+            vhost: true,
+        };
+        let change = AttachmentChange::next(0, [socket].into());
+        let snapshot = SnapshotName::new(format!("s{number}")).unwrap();
+        let retention = Some(RunningTime(0));
+        let changes = [
+            ("create", create_volume(&new, 10)),
+            ("attach", Mutation::SetAttachments { name: name(&old), uid: uid(&old), change }),
+            (
+                "snapshot",
+                Mutation::CreateSnapshot { name: snapshot, uid: None, volume: name(&old), adopt: None },
+            ),
+            ("delete", Mutation::DeleteVolume { name: name(&new), uid: uid(&new), retention }),
+        ];
+        changes.into_iter().map(|(kind, mutation)| (kind, self.count(Some(mutation), SECOND))).collect()
+    }
+
+    fn count(&mut self, mutation: Option<Mutation>, steps: u32) -> Counts {
+        let before = self.state().revision();
+        self.entries_sent = 0;
+        record_marks();
+        if let Some(mutation) = mutation {
+            self.ask(mutation);
+        }
+        self.play(steps);
+        let mut counts: Counts = BOUNDED.into_iter().chain(GROWING).map(|name| (name, 0)).collect();
+        counts.extend(take_marks());
+        counts.insert("commands", self.state().revision().0 - before.0);
+        counts.insert("entries-sent", self.entries_sent);
+        let whole = self.state().desired(&node_name("n0")).unwrap();
+        assert_eq!(self.desired[&SessionId(0)].volumes, whole.volumes);
+        counts
+    }
+
+    fn ask(&mut self, mutation: Mutation) {
+        let id = RequestId::new(format!("r{}", self.world.next_reply)).unwrap();
+        self.world.ask(1, ClientRequest::Mutate { id, mutation });
+    }
+
+    fn play(&mut self, steps: u32) {
+        for step in 0..steps {
+            if step % SECOND == 0 {
+                (0..self.nodes).for_each(|session| self.world.say(1, session, NodeMessage::Heartbeat));
+            }
+            self.world.step();
+            for reply in std::mem::take(&mut self.world.replies).into_values() {
+                assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
+            }
+            for (_, session, message) in std::mem::take(&mut self.world.to_nodes) {
+                let delta = match message {
+                    ToNode::Desired { desired, .. } => {
+                        Delta { state: DesiredNode::clone(&desired), unchanged: Vec::new() }
+                    }
+                    ToNode::DesiredDelta { delta, .. } => Delta::clone(&delta),
+                    ToNode::Refused(refusal) => panic!("{refusal}"),
+                    _ => continue,
+                };
+                self.entries_sent += delta.state.volumes.len() as u64;
+                let desired = delta.apply(self.desired.get(&session)).unwrap();
+                self.world.say(1, session.0, NodeMessage::Report(report(session, &desired)));
+                self.desired.insert(session, desired);
+            }
+        }
+    }
+}
+
+/// Whole report of a daemon that has done everything. The first node has by far the most room.
+fn report(session: SessionId, desired: &DesiredNode) -> Report {
+    let mut report = full_report(if session == SessionId(0) { 1 << 30 } else { 100 });
+    for pool in report.observed.iter_mut().flat_map(|observed| observed.pools.values_mut()) {
+        pool.id = Some(PoolId::from_random(session.0.into()));
+        pool.used = Bytes((desired.volumes.len() as u64) << 20);
+    }
+    report.revision = Revision(desired.revision.index);
+    report.volumes = online(desired);
+    for volume in &desired.volumes {
+        report.volumes.get_mut(&volume.id).unwrap().attached_revision =
+            volume.attached.revision.map(Revision);
+    }
+    report.deleted = desired.tombstones.iter().map(|it| (it.volume, it.generation.0)).collect();
+    report
+}
