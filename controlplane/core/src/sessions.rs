@@ -67,6 +67,10 @@ pub(crate) struct Sessions {
     /// Nodes that are live in the state but have no session, with the start of their absence.
     absent: BTreeMap<NodeName, Instant>,
     sent: SentStates,
+    /// Entries of the first desired states that were built in this tick.
+    first_entries: usize,
+    /// Sessions whose first desired state waits for a later tick.
+    waiting: BTreeSet<SessionId>,
     pub(crate) refused: RefusedDaemons,
     pub(crate) pacer: basalt_model::MeasurementPacer,
 }
@@ -98,6 +102,7 @@ impl Sessions {
 
     fn remove(&mut self, id: SessionId) -> Option<Session> {
         let session = self.sessions.remove(&id)?;
+        self.waiting.remove(&id);
         if self.by_node.get(&session.hello.node) == Some(&id) {
             self.by_node.remove(&session.hello.node);
             self.sent.forget(&session.hello.node);
@@ -310,6 +315,7 @@ impl<D: Disk> Member<D> {
         if !self.ready_to_lead() {
             return;
         }
+        self.admit_waiting();
         let sessions = &mut self.sessions;
         let mut lost = Vec::new();
         for node in self.state.nodes().values() {

@@ -96,6 +96,8 @@ pub struct Limits {
     pub history: usize,
     /// Sessions with daemons.
     pub sessions: usize,
+    /// Entries of first desired states after which further sessions wait for the next tick.
+    pub first_entries: usize,
     /// Log entries after which a snapshot is taken, unless the last one is larger than `snapshot_bytes`.
     pub snapshot_entries: u64,
     /// Log bytes after which a snapshot is taken; the size of the last one, if that is larger.
@@ -114,6 +116,7 @@ impl Default for Limits {
             requests: 4_096,
             history: 8_192,
             sessions: 2_048,
+            first_entries: 16_384,
             snapshot_entries: 8_192,
             snapshot_bytes: 32 << 20,
             segment_bytes: 16 << 20,

@@ -36,7 +36,27 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Sends the node's desired state if it has changed.
+    /// Renews the budget for first desired states, and spends it on the sessions that wait. Daemons that have
+    /// missed a change go first, since it may be a failover. The wait does not count as a node's absence.
+    pub(super) fn admit_waiting(&mut self) {
+        self.sessions.first_entries = 0;
+        let mut waiting = Vec::new();
+        for id in &self.sessions.waiting {
+            let Some(hello) = self.sessions.sessions.get(id).map(|session| &session.hello) else { continue };
+            self.sessions.absent.remove(&hello.node);
+            let node = self.state.nodes().get(&hello.node);
+            let is_current = node.is_some_and(|node| hello.revision >= node.desired);
+            waiting.push((is_current, *id));
+        }
+        waiting.sort_unstable();
+        for (_, id) in waiting {
+            if self.sessions.first_entries < self.config.limits.first_entries {
+                self.reconcile_session(id);
+            }
+        }
+    }
+
+    /// Sends the node's desired state if it has changed. A session's first state may have to wait.
     pub(super) fn push_desired(&mut self, id: SessionId, name: &NodeName) {
         let (Some(node), Some(session)) = (self.state.nodes().get(name), self.sessions.sessions.get_mut(&id))
         else {
@@ -46,6 +66,14 @@ impl<D: Disk> Member<D> {
             return;
         }
         let is_first = session.pushed.is_none();
+        if is_first {
+            if self.sessions.first_entries >= self.config.limits.first_entries {
+                self.sessions.waiting.insert(id);
+                return;
+            }
+            self.sessions.waiting.remove(&id);
+            self.sessions.first_entries += self.state.ids_on(name).count();
+        }
         let (term, sent) = (self.group.status().term, &mut self.sessions.sent);
         let message = if is_first || !session.hello.features.contains(Delta::FEATURE) {
             sent.next_whole(&self.state, name).map(|it| ToNode::Desired { term, desired: Arc::new(it) })

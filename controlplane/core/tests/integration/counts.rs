@@ -27,6 +27,45 @@ fn the_work_for_a_change_does_not_grow_with_the_entries_of_a_node() {
     compare(Rig::new(5, 10), Rig::new(5, 2_000));
 }
 
+#[test]
+fn first_states_are_built_by_a_budget_and_urgent_ones_first() {
+    const NODES: u64 = 120;
+    let mut rig = Rig::new(NODES, 0);
+    for number in 0..NODES {
+        let mut mutation = create_volume(&format!("v{number}"), 10);
+        let Mutation::CreateVolume { spec, .. } = &mut mutation else { panic!() };
+        spec.selector.node = Some(node_name(&format!("n{number}")));
+        rig.ask(mutation);
+    }
+    rig.play(SECOND);
+    let Rig { mut world, .. } = rig;
+    world.configs.get_mut(&1).unwrap().limits.first_entries = 1;
+    world.members.clear();
+    world.start(1).unwrap();
+    world.run(std::time::Duration::from_millis(200));
+    let revision = world.members[&1].state().revision();
+    for number in 0..NODES {
+        let NodeMessage::Hello(mut hello) = hello(&format!("n{number}"), number.into()) else { panic!() };
+        hello.revision = if number == NODES - 1 { Revision(0) } else { revision };
+        world.say(1, number, NodeMessage::Hello(hello));
+    }
+    let mut order = Vec::new();
+    for _ in 0..7 * SECOND {
+        let before = order.len();
+        (0..NODES).for_each(|session| world.say(1, session, NodeMessage::Heartbeat));
+        world.step();
+        for (_, session, message) in std::mem::take(&mut world.to_nodes) {
+            if let ToNode::Desired { desired, .. } = message {
+                order.push(session.0);
+                world.say(1, session.0, NodeMessage::Report(report(session, &desired)));
+            }
+        }
+        assert!(order.len() <= before + 1, "{order:?}");
+        assert!(world.members[&1].state().nodes().values().all(|node| node.liveness.is_live()));
+    }
+    assert_eq!((order.len() as u64, &order[..3]), (NODES, &[0, NODES - 1, 1][..]));
+}
+
 fn compare(mut small: Rig, mut large: Rig) {
     let mut excess = Vec::new();
     for ((change, few), (_, many)) in small.measure().into_iter().zip(large.measure()) {

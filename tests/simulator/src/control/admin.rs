@@ -309,6 +309,7 @@ pub fn small_limits(random: &mut SeededRandom) -> Limits {
         requests: 64,
         history: size(random, 4, 400),
         sessions: 16,
+        first_entries: 64,
         snapshot_entries: random.within(16..256),
         snapshot_bytes: 1 << 20,
         segment_bytes: random.within(4_096..65_536),
