@@ -7,6 +7,7 @@ use basalt_core::*;
 use basalt_desired::{Delta, DesiredNode};
 use basalt_model::*;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Steps of the world in one second.
 const SECOND: u32 = 100;
@@ -42,7 +43,7 @@ fn first_states_are_built_by_a_budget_and_urgent_ones_first() {
     world.configs.get_mut(&1).unwrap().limits.first_entries = 1;
     world.members.clear();
     world.start(1).unwrap();
-    world.run(std::time::Duration::from_millis(200));
+    world.run(Duration::from_millis(200));
     let revision = world.members[&1].state().revision();
     for number in 0..NODES {
         let NodeMessage::Hello(mut hello) = hello(&format!("n{number}"), number.into()) else { panic!() };
@@ -66,6 +67,7 @@ fn first_states_are_built_by_a_budget_and_urgent_ones_first() {
     assert_eq!((order.len() as u64, &order[..3]), (NODES, &[0, NODES - 1, 1][..]));
 }
 
+#[allow(clippy::print_stdout, reason = "the table is for people")]
 fn compare(mut small: Rig, mut large: Rig) {
     let mut excess = Vec::new();
     for ((change, few), (_, many)) in small.measure().into_iter().zip(large.measure()) {
@@ -98,7 +100,7 @@ impl Rig {
         let mut world = World::new(92, 1);
         world.configs.get_mut(&1).unwrap().limits = Limits::default();
         world.start_empty(1);
-        world.wait_settled(1);
+        world.run(Duration::from_millis(200));
         let mut rig = Self { world, nodes, desired: BTreeMap::new(), entries_sent: 0 };
         (0..nodes).for_each(|number| rig.ask(put_node(&format!("n{number}"))));
         rig.play(SECOND);
@@ -178,7 +180,7 @@ impl Rig {
 
     fn play(&mut self, steps: u32) {
         for step in 0..steps {
-            if step % SECOND == 0 {
+            if step.is_multiple_of(SECOND) {
                 (0..self.nodes).for_each(|session| self.world.say(1, session, NodeMessage::Heartbeat));
             }
             self.world.step();
