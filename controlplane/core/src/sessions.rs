@@ -3,6 +3,7 @@
 
 mod differing;
 mod push;
+mod sweep;
 
 use crate::api::{Hello, NODE_PROTOCOL, NodeMessage, SessionId, SessionRefusal, ToNode};
 use crate::member::Member;
@@ -71,6 +72,7 @@ pub(crate) struct Sessions {
     first_entries: usize,
     /// Sessions whose first desired state waits for a later tick.
     waiting: BTreeSet<SessionId>,
+    sweep: sweep::Sweep,
     pub(crate) refused: RefusedDaemons,
     pub(crate) pacer: basalt_model::MeasurementPacer,
 }
@@ -128,9 +130,13 @@ impl Sessions {
 
     /// Marks a node's session for a reconcile.
     pub(crate) fn note(&mut self, node: &NodeName) {
-        if let Some(session) = self.by_node.get(node).and_then(|id| self.sessions.get_mut(id)) {
+        if let Some(session) = self.of_node(node) {
             session.dirty = true;
         }
+    }
+
+    fn of_node(&mut self, node: &NodeName) -> Option<&mut Session> {
+        self.sessions.get_mut(self.by_node.get(node)?)
     }
 }
 
@@ -316,6 +322,7 @@ impl<D: Disk> Member<D> {
             return;
         }
         self.admit_waiting();
+        self.sweep();
         let sessions = &mut self.sessions;
         let mut lost = Vec::new();
         for node in self.state.nodes().values() {

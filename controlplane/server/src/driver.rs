@@ -330,6 +330,9 @@ impl DriverState {
         for (session, message) in outputs.nodes {
             self.send_to_node(session, message);
         }
+        if outputs.missed_changes > 0 {
+            metrics::counter!("basalt_control_missed_changes_total").increment(outputs.missed_changes);
+        }
         let moved = |event: &Event| matches!(event.kind, EventKind::Cluster | EventKind::Resync);
         if outputs.introduced || outputs.events.iter().any(moved) {
             self.update_addresses();

@@ -26,6 +26,7 @@ pub(crate) fn describe() {
         "Time of one turn of the member, disk sync included"
     );
     metrics::describe_counter!("basalt_control_inputs_refused_total", "Inputs that found the queue full");
+    metrics::describe_counter!("basalt_control_missed_changes_total", "Changes that only the sweep found");
     metrics::describe_counter!("basalt_control_calls_denied_total", "Calls that the access table denied");
     metrics::describe_counter!("basalt_control_handshakes_failed_total", "Connections that failed TLS");
     metrics::describe_gauge!("basalt_control_watches", "Open watches");

@@ -158,6 +158,8 @@ pub struct Outputs {
     pub status: Option<Status>,
     /// True if peers have sent new member addresses: see [`Member::introduced`](crate::Member::introduced).
     pub introduced: bool,
+    /// Number of missed changes that the leader's sweep has found and repaired.
+    pub missed_changes: u64,
 }
 
 /// Present status of a member.

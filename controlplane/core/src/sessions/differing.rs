@@ -4,7 +4,7 @@
 use super::{Phase, Session, Sessions};
 use crate::api::SessionId;
 use basalt_clock::mark;
-use basalt_model::{Change, Report, State, VolumeId};
+use basalt_model::{Change, NodeName, Report, State, VolumeId};
 
 impl Session {
     /// Notes the entries in which a report differs from the reports before. Call it before it is merged.
@@ -23,15 +23,28 @@ impl Sessions {
     pub(super) fn note_differing(&mut self, state: &State, changes: &[Change]) {
         for change in changes {
             let (Change::Volume(id) | Change::Snapshot(id)) = change else { continue };
-            let of_volume = state.volumes().get(id).into_iter().flat_map(|it| it.placements());
-            let of_snapshot = state.snapshots().get(id).into_iter().flat_map(|it| it.placements());
-            for placement in of_volume.chain(of_snapshot) {
-                let session = self.by_node.get(&placement.node).and_then(|it| self.sessions.get_mut(it));
-                if let Some(session) = session.filter(|session| session.phase == Phase::Synced) {
+            for name in nodes_of(state, *id) {
+                if let Some(session) = self.of_node(name).filter(|session| session.phase == Phase::Synced) {
                     session.differing.insert(*id);
                 }
             }
         }
+    }
+
+    /// Adds an id to the sessions in which its report differs from the state's. Returns the nodes whose
+    /// sessions lacked it, which only a bug causes.
+    pub(super) fn repair_differing(&mut self, state: &State, id: VolumeId) -> Vec<NodeName> {
+        let mut missed = Vec::new();
+        for name in nodes_of(state, id) {
+            if let Some(session) = self.of_node(name).filter(|session| session.phase == Phase::Synced)
+                && state.last_report(name, id) != session.volumes.get(&id)
+                && session.differing.insert(id)
+            {
+                session.dirty = true;
+                missed.push(name.clone());
+            }
+        }
+        missed
     }
 
     /// Drops the ids whose report equals the state's.
@@ -48,4 +61,11 @@ impl Sessions {
             hello.node
         );
     }
+}
+
+/// Returns the nodes with a replica of a volume or snapshot.
+fn nodes_of(state: &State, id: VolumeId) -> impl Iterator<Item = &NodeName> {
+    let of_volume = state.volumes().get(&id).into_iter().flat_map(|it| it.placements());
+    let of_snapshot = state.snapshots().get(&id).into_iter().flat_map(|it| it.placements());
+    of_volume.chain(of_snapshot).map(|placement| &placement.node)
 }

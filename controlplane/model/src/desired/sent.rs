@@ -11,6 +11,7 @@ use basalt_clock::mark;
 use basalt_desired::{Delta, DesiredNode, DesiredVolume, Run};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::Bound;
 
 /// Desired states that the leader has sent last, by node. It must be told of every applied change.
 #[derive(Debug, Default)]
@@ -110,6 +111,32 @@ impl SentStates {
         }
     }
 
+    /// Returns the lowest id after `after` that a volume, a snapshot or a sent entry has.
+    pub fn id_after(&self, state: &State, after: Option<VolumeId>) -> Option<VolumeId> {
+        let ids = [
+            key_after(state.volumes(), after),
+            key_after(state.snapshots(), after),
+            key_after(&self.holders, after),
+        ];
+        ids.into_iter().flatten().min()
+    }
+
+    /// Returns the nodes whose entry with this id differs from the state, though no change has marked it.
+    /// Only a bug causes that. [`Self::forget`] repairs it.
+    pub fn missed_on(&self, state: &State, id: VolumeId) -> BTreeSet<NodeName> {
+        let is_missed = |name: &&NodeName| {
+            let Some(sent) = self.nodes.get(*name) else { return false };
+            let differs = |section: Section| {
+                let at = sent.entries.binary_search_by_key(&(section, id), |(key, _)| *key).ok();
+                at.map(|at| &*sent.entries[at].1) != build(state, section, id, name).as_ref()
+            };
+            sent.is_tracked
+                && !sent.stale.contains(&id)
+                && (differs(Section::Volumes) || differs(Section::Snapshots))
+        };
+        concerned(&self.holders, state, id).filter(is_missed).cloned().collect()
+    }
+
     fn entries(&self, name: &NodeName) -> impl Iterator<Item = &DesiredVolume> {
         self.nodes.get(name).into_iter().flat_map(|sent| &sent.entries).map(|(_, entry)| &**entry)
     }
@@ -123,12 +150,9 @@ impl SentStates {
         }
     }
 
-    /// Marks entries on the nodes that have them, and on those that are to have them.
     fn mark_stale(&mut self, state: &State, ids: impl Iterator<Item = VolumeId>) {
         for id in ids {
-            let placements = state.data.dataset(id).into_iter().flat_map(|it| it.replicas.placements());
-            let holders = self.holders.get(&id).into_iter().flatten();
-            for name in placements.map(|placement| &placement.node).chain(holders) {
+            for name in concerned(&self.holders, state, id) {
                 if let Some(sent) = self.nodes.get_mut(name) {
                     sent.stale.insert(id);
                 }
@@ -178,6 +202,21 @@ impl SentStates {
         runs.retain(|run| run.count > 0);
         (changed, runs)
     }
+}
+
+/// Returns the nodes that are to have an entry, then those that have it. A node may come twice.
+fn concerned<'a>(
+    holders: &'a BTreeMap<VolumeId, Vec<NodeName>>,
+    state: &'a State,
+    id: VolumeId,
+) -> impl Iterator<Item = &'a NodeName> {
+    let placements = state.data.dataset(id).into_iter().flat_map(|it| it.replicas.placements());
+    placements.map(|placement| &placement.node).chain(holders.get(&id).into_iter().flatten())
+}
+
+fn key_after<V>(map: &BTreeMap<VolumeId, V>, after: Option<VolumeId>) -> Option<VolumeId> {
+    let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+    map.range((start, Bound::Unbounded)).next().map(|(id, _)| *id)
 }
 
 /// Builds an entry, if the node's desired state has one with this id in this section.

@@ -30,6 +30,7 @@ mod replica_space;
 mod reservations;
 mod restore;
 mod revert;
+mod sent;
 mod space_use;
 mod transports;
 mod trash;
