@@ -6,7 +6,7 @@
 //! A part with an empty checksum is not compared: a large state has checksums only at intervals, and no
 //! desired state is sent below level 20.
 
-use basalt_model::{Command, FeatureLevel, Outcome, Revision, State};
+use basalt_model::{Change, Command, FeatureLevel, Outcome, Revision, SentStates, State};
 use flate2::{Crc, read::MultiGzDecoder};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -21,18 +21,29 @@ fn logs_have_the_effect_that_they_had_in_release_0_3() {
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/logs-0.3.0.gz");
     let path = std::env::var_os("BASALT_REPLAY_LOGS").unwrap_or(golden.into());
     let (mut log, mut state) = (String::new(), State::new());
-    let mut entries = 0;
+    let (mut entries, mut sent) = (0, SentStates::default());
     for line in BufReader::new(MultiGzDecoder::new(File::open(path).unwrap())).lines() {
         let line = line.unwrap();
         let (head, rest) = line.split_once(' ').unwrap();
         let Ok(revision) = head.parse() else {
             (log, state) = (head.to_owned(), State::decode(&encoded(rest)).unwrap());
+            sent = SentStates::default();
             continue;
         };
         let (checksums, command) = rest.split_once(' ').unwrap();
         let before = state.clone();
         let outcome = state.apply(Revision(revision), &Command::decode(&encoded(command)).unwrap());
         crate::changes::check(&before, &state, &outcome);
+        sent.note_changes(&state, &outcome.changes);
+        for change in &outcome.changes {
+            if let Change::Desired(name) = change {
+                assert_eq!(
+                    sent.next_whole(&state, name),
+                    state.desired(name),
+                    "log {log}, revision {revision}"
+                );
+            }
+        }
         for ((name, part), expected) in PARTS.iter().zip(checksums.split(',')) {
             if !expected.is_empty() {
                 let found = part(&state, &outcome);

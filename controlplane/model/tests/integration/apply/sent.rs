@@ -26,3 +26,23 @@ fn the_sweep_finds_an_entry_that_has_appeared_changed_or_gone_unnoticed() {
         assert!(sweep(&sent, &state).is_empty());
     }
 }
+
+proptest! {
+    #[test]
+    fn deltas_add_up_to_the_whole_state(
+        steps in proptest::collection::vec((any_body(), any::<bool>()), 1..120),
+    ) {
+        let (mut state, mut sent) = (ready(), SentStates::default());
+        let mut held: BTreeMap<NodeName, DesiredNode> = BTreeMap::new();
+        for (body, sends) in steps {
+            let outcome = apply(&mut state, body);
+            sent.note_changes(&state, &outcome.changes);
+            prop_assert!(sweep(&sent, &state).is_empty());
+            for name in state.nodes().keys().filter(|_| sends) {
+                let whole = sent.next_delta(&state, name).unwrap().apply(held.get(name)).unwrap();
+                prop_assert_eq!(&whole, &state.desired(name).unwrap());
+                held.insert(name.clone(), whole);
+            }
+        }
+    }
+}
