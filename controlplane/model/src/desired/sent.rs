@@ -113,10 +113,11 @@ impl SentStates {
 
     /// Returns the lowest id after `after` that a volume, a snapshot or a sent entry has.
     pub fn id_after(&self, state: &State, after: Option<VolumeId>) -> Option<VolumeId> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         let ids = [
-            key_after(state.volumes(), after),
-            key_after(state.snapshots(), after),
-            key_after(&self.holders, after),
+            state.volumes().after(after.as_ref()).next().map(|(id, _)| *id),
+            state.snapshots().after(after.as_ref()).next().map(|(id, _)| *id),
+            self.holders.range((start, Bound::Unbounded)).next().map(|(id, _)| *id),
         ];
         ids.into_iter().flatten().min()
     }
@@ -212,11 +213,6 @@ fn concerned<'a>(
 ) -> impl Iterator<Item = &'a NodeName> {
     let placements = state.data.dataset(id).into_iter().flat_map(|it| it.replicas.placements());
     placements.map(|placement| &placement.node).chain(holders.get(&id).into_iter().flatten())
-}
-
-fn key_after<V>(map: &BTreeMap<VolumeId, V>, after: Option<VolumeId>) -> Option<VolumeId> {
-    let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-    map.range((start, Bound::Unbounded)).next().map(|(id, _)| *id)
 }
 
 /// Builds an entry, if the node's desired state has one with this id in this section.
