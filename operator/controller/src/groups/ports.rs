@@ -98,7 +98,8 @@ impl Ports for Groups<'_> {
         let mut snapshots = Vec::new();
         match snapshot_names(group, last) {
             Some(names) => {
-                for name in names.iter().filter_map(|name| name.parse::<SnapshotName>().ok()) {
+                for name in names {
+                    let Ok(name) = name.parse::<SnapshotName>() else { continue };
                     snapshots.extend(self.control.get_snapshot(&name).await?);
                 }
             }

@@ -150,17 +150,12 @@ pub async fn wait<P: Ports>(ports: &P, group: &mut GroupSnapshot, why: &P::Error
     if group.status.as_ref() == Some(&waiting) { Ok(()) } else { ports.save(group, waiting).await }
 }
 
-/// Returns the names of all snapshots that the attempts up to `last` may have made. Returns `None` if a
-/// selector chose the volumes of an unconfirmed attempt, because nothing records those.
+/// Returns the names of all snapshots that the attempts up to `last` may have made. Returns `None` for a
+/// group with a selector, because nothing records the volumes of its unconfirmed attempts.
 #[must_use]
 pub fn snapshot_names(group: &GroupSnapshot, last: u32) -> Option<Vec<String>> {
-    if group.spec.selector.is_none() {
-        let names =
-            |attempt| group.spec.volumes.iter().map(move |volume| member_name(group, attempt, volume));
-        return Some((1..=last).flat_map(names).collect());
-    }
-    let members = &group.status.as_ref()?.members;
-    (last == 1 && !members.is_empty()).then(|| members.iter().map(|member| member.snapshot.clone()).collect())
+    let names = |attempt| group.spec.volumes.iter().map(move |volume| member_name(group, attempt, volume));
+    group.spec.selector.is_none().then(|| (1..=last).flat_map(names).collect())
 }
 
 /// Returns the deletions of those `snapshots` that the attempts up to `last` have made.

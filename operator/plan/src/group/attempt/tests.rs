@@ -170,7 +170,7 @@ fn a_blocked_or_failed_attempt_is_made_again_once_its_cause_is_gone() {
 }
 
 #[test]
-fn only_an_unconfirmed_attempt_of_a_selector_needs_a_list() {
+fn only_a_selector_needs_a_list_to_discard_its_attempts() {
     let group = |spec: serde_json::Value, members: serde_json::Value| -> GroupSnapshot {
         let (metadata, status) = (json!({"name": "g", "uid": "u"}), json!({"members": members}));
         serde_json::from_value(json!({"metadata": metadata, "spec": spec, "status": status})).unwrap()
@@ -182,7 +182,6 @@ fn only_an_unconfirmed_attempt_of_a_selector_needs_a_list() {
     );
     let member = json!({"volume": "a", "snapshot": "g-a", "snapshotId": "i"});
     let confirmed = group(json!({"selector": {}}), json!([member]));
-    assert_eq!(snapshot_names(&confirmed, 1), Some(vec!["g-a".to_owned()]));
-    assert_eq!(snapshot_names(&confirmed, 2), None);
+    assert_eq!(snapshot_names(&confirmed, 1), None, "the members are those of a later attempt");
     assert_eq!(snapshot_names(&group(json!({"selector": {}}), json!([])), 1), None);
 }
