@@ -258,7 +258,7 @@ where
         .with_config(LoopConfig::default().concurrency(CONCURRENCY))
         .trigger_backoff(WatchPauses::new())
         .reconcile_on(ReceiverStream::new(touched))
-        // Objects with a pending change show an outage of the control plane, and all catch up after it.
+        // Some objects show an outage of the control plane, and all catch up after it.
         .reconcile_all_on(WatchStream::from_changes(reached).map(|_| ()));
     let cache = controller.store();
     let policy =

@@ -25,6 +25,11 @@ pub(crate) trait Kind: Sized {
     /// Replaces the owner UID in `facts` if the object has taken over another object's data.
     fn take_over(&self, _facts: &mut Facts<'_>, _seen: &Seen<Self::Observed>) {}
 
+    /// Returns true if the object shows an outage of the control plane even without a pending change.
+    fn shows_every_outage(&self) -> bool {
+        false
+    }
+
     /// Plans for an object that has our finalizer and is not being deleted.
     fn plan_live(pass: &Pass<'_, Self>) -> Plan<Self::Status>;
 
@@ -77,7 +82,7 @@ pub(crate) fn plan<K: Kind>(
         // The finalizer comes before any request, so that a deletion always waits for the operator.
         (false, false) => Plan { finalizer: Finalizer::Add, ..Plan::idle() },
         // An outage concerns the whole cluster. Showing it would cost two writes for each object.
-        (false, true) if seen.found().is_none() && pass.is_synced() => {
+        (false, true) if seen.found().is_none() && pass.is_synced() && !object.shows_every_outage() => {
             Plan { requeue: Requeue::Backoff, ..Plan::idle() }
         }
         (false, true) => K::plan_live(&pass),

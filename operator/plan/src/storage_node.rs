@@ -85,6 +85,11 @@ impl Kind for crds::StorageNode {
         self.status.as_ref()
     }
 
+    /// Nodes are few, and the tests of the firewall take a ready node for one that answers.
+    fn shows_every_outage(&self) -> bool {
+        true
+    }
+
     fn plan_live(pass: &Pass<'_, Self>) -> Plan<StorageNodeStatus> {
         let (situation, rejection) =
             (assess(pass.object, &pass.facts, pass.seen), pass.progress.last_rejection());

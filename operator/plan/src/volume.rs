@@ -74,6 +74,11 @@ impl Kind for crds::Volume {
         ownership::take_over(facts, self.spec.volume_id.as_deref(), &recorded(self), seen);
     }
 
+    /// A share keeps its server while `Ready` is not true. No successor could be attached in an outage.
+    fn shows_every_outage(&self) -> bool {
+        self.is_shared()
+    }
+
     fn plan_live(pass: &Pass<'_, Self>) -> Plan<VolumeStatus> {
         reconcile(pass, &attachment_plan(pass), &assess(pass.object, &pass.facts, pass.seen, pass.progress))
     }

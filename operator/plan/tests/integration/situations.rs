@@ -242,7 +242,6 @@ fn a_node_that_is_lost_shows_in_its_volumes_and_nothing_is_claimed_of_its_disks(
 fn without_a_control_plane_what_was_seen_last_stays() {
     let mut world = online();
     world.control.reachable = false;
-    world.change_node("n", |spec| spec.unschedulable = true);
     world.change_volume("v", |spec| spec.read_only = true);
     world.reconcile_node("n", Crash::Never);
     world.reconcile_volume("v", Crash::Never);

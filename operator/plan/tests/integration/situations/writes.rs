@@ -12,17 +12,26 @@ fn next_plan(world: &World) -> Plan<VolumeStatus> {
 }
 
 #[test]
-fn an_outage_writes_nothing_to_objects_without_a_pending_change() {
+fn an_outage_writes_nothing_to_volumes_and_snapshots_without_a_pending_change() {
     let mut world = online();
     world.create_snapshot("s", "v", ReclaimPolicy::Delete);
     attachments::attach(&mut world, "a");
     world.come_to_rest();
     for reachable in [false, true] {
         world.control.reachable = reachable;
-        assert!(!world.reconcile_node("n", Crash::Never));
         assert!(!world.reconcile_volume("v", Crash::Never));
         assert!(!world.reconcile_snapshot("s", Crash::Never));
     }
+}
+
+#[test]
+fn a_shared_volume_shows_an_outage_so_that_its_server_stays() {
+    let mut world = online();
+    let annotations = world.volumes.get_mut("v").unwrap().metadata.annotations.get_or_insert_default();
+    annotations.insert(basalt_crds::share::STATE_ANNOTATION.to_owned(), "{}".to_owned());
+    world.control.reachable = false;
+    world.reconcile_volume("v", Crash::Never);
+    assert_eq!(condition(&volume(&world).conditions, "Ready").0, "Unknown");
 }
 
 #[test]
