@@ -15,6 +15,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ListParams, Preconditions};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 
 use crate::events::Recorder;
 use crate::leadership::{Leadership, LeadershipLost};
@@ -51,11 +52,12 @@ impl DeadNodes {
         Self { recorder: Recorder::new(kube.clone(), instance), kube, leadership }
     }
 
-    /// Runs until the future is dropped.
-    pub async fn run(&self) {
+    /// Runs until the future is dropped. `reached` is true while the control plane answers.
+    pub async fn run(&self, reached: &watch::Receiver<bool>) {
         loop {
+            let is_reached = *reached.borrow();
             let mut pause = IDLE_PAUSE;
-            match tokio::time::timeout(PASS_TIME_MAX, self.pass()).await {
+            match tokio::time::timeout(PASS_TIME_MAX, self.pass_if(is_reached)).await {
                 Ok(Ok(0)) => (),
                 Ok(Ok(_)) => pause = BUSY_PAUSE,
                 Ok(Err(error)) => {
@@ -65,6 +67,12 @@ impl DeadNodes {
             }
             tokio::time::sleep(pause).await;
         }
+    }
+
+    /// Makes no pass in an outage of the control plane. Volumes still show `Ready` then, but no node can be
+    /// cut off, so a pod would be stopped without a successor.
+    pub(crate) async fn pass_if(&self, is_reached: bool) -> Result<usize, kube::Error> {
+        if is_reached { self.pass().await } else { Ok(0) }
     }
 
     /// Takes the next step for each pod that is to leave a dead node. Returns the number of steps.

@@ -201,7 +201,7 @@ async fn lead(
         volume_loop,
         node_loop,
         snapshot_loop,
-        release_dead_nodes(operator, leadership),
+        release_dead_nodes(operator, leadership, reached),
         keys::run(control, stores, leadership),
         stores.keep_token(),
         keys::Check { control, stores, leadership, apiserver: &store, volumes: &volumes }.run(),
@@ -223,10 +223,10 @@ async fn lead(
     );
 }
 
-async fn release_dead_nodes(operator: &Operator, leadership: &Leadership) {
+async fn release_dead_nodes(operator: &Operator, leadership: &Leadership, reached: &watch::Receiver<bool>) {
     if operator.delete_pods_of_dead_nodes {
         DeadNodes::new(operator.kube.clone(), operator.election.identity.clone(), leadership.clone())
-            .run()
+            .run(reached)
             .await;
     }
 }

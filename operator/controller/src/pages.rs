@@ -87,4 +87,11 @@ mod tests {
         assert_eq!(steps, 0);
         assert_eq!(*sizes.lock().unwrap(), [500, 500, 200]);
     }
+
+    #[tokio::test]
+    async fn the_search_for_dead_nodes_rests_without_a_control_plane() {
+        let (kube, sizes) = apiserver();
+        DeadNodes::new(kube, "test".to_owned(), Leadership::new()).pass_if(false).await.unwrap();
+        assert!(sizes.lock().unwrap().is_empty());
+    }
 }
