@@ -209,7 +209,7 @@ fn postponement<K: Managed, C>(
     }
     let wait = context.store.status_wait(object, plan.urgency)?;
     context.backoff.reset(&key(object));
-    Some(Action::requeue(wait))
+    Some(Action::requeue(wait.min(RESYNC)))
 }
 
 fn note_request<K: Managed>(object: &K, intent: &Intent, error: Option<&ControlPlaneError>) {

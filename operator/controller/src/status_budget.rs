@@ -14,8 +14,9 @@ const PASSING_HOLD: Duration = Duration::from_secs(10);
 const USAGE_INTERVAL: Duration = Duration::from_millis(100);
 /// Share of the budget that may be spent at once, so that a small cluster never waits.
 const USAGE_BURST: Duration = Duration::from_secs(10);
-/// Longest wait for a turn, which bounds the queue. At the limit an object asks again after this time.
-const WAIT_MAX: Duration = Duration::from_secs(300);
+/// Longest wait for a turn, which bounds the queue. At the limit an object gets no turn, and asks again. The
+/// queue must hold all objects of a kind: otherwise those that ask first would take each free turn.
+const WAIT_MAX: Duration = Duration::from_secs(8 * 3600);
 /// Time after which an unused turn is dropped.
 const TURN_KEPT: Duration = Duration::from_secs(60);
 
@@ -79,7 +80,7 @@ mod tests {
         assert_eq!(writes(0..20_000, 0), 100);
         assert_eq!(writes(100..20_000, 0), 0);
         assert_eq!(writes(100..20_000, 5), 50);
-        assert_eq!(budget.turns.len(), 3000);
+        assert_eq!(budget.turns.len(), 19_850, "each waiting object has its turn");
         assert_eq!(budget.wait("volume", "200", Urgency::Prompt, start), None);
         assert_eq!(budget.wait("storage_node", "n", Urgency::Usage, start), None);
     }
