@@ -33,7 +33,7 @@ pub(crate) trait ResourceStatus: Clone + Default + PartialEq {
     }
 
     /// Returns true for an event that every creation would emit. It is left out.
-    fn is_routine(_event: &Event, _old: &Self) -> bool {
+    fn is_routine(_event: &Event) -> bool {
         false
     }
 

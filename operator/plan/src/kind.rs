@@ -133,7 +133,7 @@ impl<K: Kind> Pass<'_, K> {
         let old = self.object.status();
         let mut events = events::of_transition(old.map_or(&[], |old| old.conditions()), status.conditions());
         events.extend(status.other_events(self.facts.name, old.unwrap_or(&K::Status::default())));
-        events.retain(|event| !K::Status::is_routine(event, old.unwrap_or(&status)));
+        events.retain(|event| !K::Status::is_routine(event));
         let may_wait = finalizer == Finalizer::Keep && requeue == Requeue::OnChange && events.is_empty();
         let urgency =
             old.filter(|old| may_wait && **old != status).map_or(Urgency::Prompt, |old| status.urgency(old));

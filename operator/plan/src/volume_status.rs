@@ -65,10 +65,8 @@ impl ResourceStatus for VolumeStatus {
         [replicas::events(old, self), findings, Vec::from_iter(revert::event(old, self))].concat()
     }
 
-    fn is_routine(event: &Event, old: &Self) -> bool {
-        // The target may report that it serves before the other replicas have reported at all.
+    fn is_routine(event: &Event) -> bool {
         event.reason == "Creating"
-            || (event.reason == "RebuildQueued" && old.phase == Some(VolumePhase::Creating))
     }
 
     fn without_usage(&self) -> Self {

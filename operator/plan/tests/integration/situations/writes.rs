@@ -57,7 +57,8 @@ fn a_new_replicated_volume_costs_six_writes_in_any_order_of_reports() {
         world.reconcile_volume("v", Crash::Never);
         // The finalizer and the first status.
         let mut writes = 2;
-        for node in [order, order].concat() {
+        for node in [order; 3].concat() {
+            world.decide();
             world.control.report(&node.parse().unwrap());
             let plan = next_plan(&world);
             if plan.status.is_some() && plan.urgency == Urgency::Prompt {
@@ -68,6 +69,7 @@ fn a_new_replicated_volume_costs_six_writes_in_any_order_of_reports() {
             let is_served = world.control.state.volumes().values().all(|it| it.state.is_served());
             assert_eq!(condition(&volume(&world).conditions, "Ready").0 == "True", is_served);
         }
+        assert_eq!(volume(&world).phase, Some(VolumePhase::Online));
         assert_eq!(volume(&world).in_sync.as_deref(), Some("3/3"));
         assert!(writes + world.events["v"].len() <= 6, "{writes} and {:#?}", world.events["v"]);
     }
