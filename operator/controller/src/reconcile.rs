@@ -173,9 +173,7 @@ async fn steps<K: Managed, C: ControlPlane>(
                 return Ok(Action::await_change());
             }
         }
-        let Some(intent) = plan.intent else {
-            return Ok(requeue_action(&object, plan.requeue, context));
-        };
+        let Some(intent) = plan.intent else { return Ok(requeue_action(&object, plan.requeue, context)) };
         if removal_lock.is_none() && removes_pool(&object, &seen) {
             removal_lock = Some(context.removals.lock().await);
             continue;

@@ -133,12 +133,13 @@ mod tests {
 
     #[test]
     fn a_delta_on_the_wire_gives_the_whole_state_in_its_order() {
-        let whole = |state: &DesiredNode| wire::decode(None, wire::encode(None, state), 1).unwrap();
+        let whole =
+            |state: &DesiredNode| wire::decode(None, basalt_wire::session::encode_desired(state), 1).unwrap();
         let (base, mut grown) = (whole(&linked(0..4)), linked(0..4));
         grown.volumes[2].size *= 2;
         let cases = [(linked(0..4), 0), (grown, 1), (linked([7, 0, 8, 3, 9]), 3), (linked([2, 3, 0]), 1)];
         for (state, changed) in cases.map(|(state, changed)| (whole(&state), changed)) {
-            let mut sent = wire::encode(Some(&base), &state);
+            let mut sent = wire::encode(&Delta::between(&base, &state));
             assert_eq!(
                 (sent.volumes.len(), wire::decode(Some(&base), sent.clone(), 1).unwrap()),
                 (changed, state)
