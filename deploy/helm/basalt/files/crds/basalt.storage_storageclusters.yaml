@@ -212,7 +212,7 @@ spec:
                       enabled:
                         default: false
                         description: >-
-                          True if disks are claimed. A change restarts the daemons one by one. Pools stay
+                          True if disks are claimed. A change restarts the daemons in turn. Pools stay
                           when it is turned off.
                         type: boolean
                       maxSize:
@@ -935,6 +935,13 @@ spec:
                 description: The upgrade that is under way.
                 nullable: true
                 properties:
+                  batch:
+                    description: >-
+                      Nodes whose daemons restart together. Two or more are cordoned in the control
+                      plane.
+                    items:
+                      type: string
+                    type: array
                   healthySince:
                     description: Time since which the cluster has had no new problem.
                     format: date-time
@@ -946,11 +953,11 @@ spec:
                       type: string
                     type: array
                   since:
-                    description: Time of the last restart, or of the start of the upgrade.
+                    description: Time of the last restart, or of the start of the batch or the upgrade.
                     format: date-time
                     type: string
                   step:
-                    description: Component that was restarted last.
+                    description: Components that were restarted last, separated by commas.
                     nullable: true
                     type: string
                   target:
