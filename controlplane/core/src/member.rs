@@ -77,12 +77,7 @@ impl<D: Disk> Member<D> {
         let mut random = SeededRandom::new(seed);
         let mut log = open_log(&config, disk, &mut random)?;
         config.member.disk = Some(log.identity().disk);
-        let founder = prepare(&config, &mut log)?;
-        let state = match log.snapshot() {
-            None => State::new(),
-            Some(snapshot) => State::decode(&snapshot.data)
-                .map_err(|source| Fatal::Snapshot { index: snapshot.index, source })?,
-        };
+        let (state, founder) = prepare(&config, &mut log)?;
         let group_config = GroupConfig {
             member: config.member.id,
             seed: random.next_u64(),
@@ -382,8 +377,8 @@ pub(crate) fn open_log<D: Disk>(
 }
 
 /// Refuses a disk of another cluster, and bootstraps an empty disk at once if there are no peers. Returns the
-/// bootstrap state if peers must be asked first.
-fn prepare<D: Disk>(config: &Config, log: &mut Log<D>) -> Result<Option<Founder>, Fatal> {
+/// state of the newest snapshot, and the founder if peers must be asked first.
+fn prepare<D: Disk>(config: &Config, log: &mut Log<D>) -> Result<(State, Option<Founder>), Fatal> {
     let bound = log.identity().cluster;
     if let Start::Join { cluster: Some(expected) } = config.start
         && let Some(found) = bound
@@ -391,14 +386,18 @@ fn prepare<D: Disk>(config: &Config, log: &mut Log<D>) -> Result<Option<Founder>
     {
         return Err(Fatal::Log(LogError::OtherCluster { found, expected }));
     }
-    let Some(founder) = Founder::new(config, bound).filter(|_| log.is_blank()) else { return Ok(None) };
+    if let Some((_, state)) = crate::snapshots::stored_state(log)? {
+        return Ok((state, None));
+    }
+    let Some(founder) = Founder::new(config, bound) else { return Ok((State::new(), None)) };
     match founder.cluster_to_create_alone() {
-        None => Ok(Some(founder)),
+        None => Ok((State::new(), Some(founder))),
         Some(cluster) => {
             log.bind_cluster(cluster)?;
-            log.bootstrap(first_state(cluster, config.initial_level).encode()?)?;
+            let state = first_state(cluster, config.initial_level);
+            log.bootstrap(state.encode()?)?;
             mark!("bootstrapped-alone");
-            Ok(None)
+            Ok((state, None))
         }
     }
 }

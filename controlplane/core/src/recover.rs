@@ -2,6 +2,7 @@
 
 use crate::api::{Config, Fatal};
 use crate::member::open_log;
+use crate::snapshots::stored_state;
 use basalt_clock::SeededRandom;
 use basalt_model::{Body, Command, FeatureLevel, Incarnation, Member, Refusal, Revision, State, Timestamp};
 use basalt_raft::{Disk, EntryKind, Log, LogError, Membership};
@@ -23,8 +24,8 @@ pub struct Recovered {
 /// Every entry in this member's log is treated as committed: it may have been, and the members that could
 /// tell are gone.
 pub fn recover<D: Disk>(config: &Config, disk: D, now: Timestamp, seed: u64) -> Result<Recovered, Fatal> {
-    let log = open_log(config, disk, &mut SeededRandom::new(seed))?;
-    let state = replay(&log)?;
+    let mut log = open_log(config, disk, &mut SeededRandom::new(seed))?;
+    let state = replay(&mut log)?;
     begin_incarnation(config, log, state, now)
 }
 
@@ -43,16 +44,14 @@ pub struct Inspected {
 /// Reads a member's disk; `None` if it has no log. Opening a log repairs it, so pass a copy of a disk that
 /// must not change.
 pub fn inspect<D: Disk>(config: &Config, disk: D, seed: u64) -> Result<Option<Inspected>, Fatal> {
-    let log = open_log(config, disk, &mut SeededRandom::new(seed))?;
+    let mut log = open_log(config, disk, &mut SeededRandom::new(seed))?;
     let (index, term) = log.last();
-    (!log.is_blank()).then(|| Ok(Inspected { term, index, state: replay(&log)? })).transpose()
+    (!log.is_blank()).then(|| Ok(Inspected { term, index, state: replay(&mut log)? })).transpose()
 }
 
 /// Returns the state after all entries of the log, committed or not.
-fn replay<D: Disk>(log: &Log<D>) -> Result<State, Fatal> {
-    let snapshot = log.snapshot().ok_or(Fatal::Log(LogError::Empty))?;
-    let (index, source_data) = (snapshot.index, std::sync::Arc::clone(&snapshot.data));
-    let mut state = State::decode(&source_data).map_err(|source| Fatal::Snapshot { index, source })?;
+fn replay<D: Disk>(log: &mut Log<D>) -> Result<State, Fatal> {
+    let (index, mut state) = stored_state(log)?.ok_or(Fatal::Log(LogError::Empty))?;
     for entry in log.entries_after(index) {
         let revision = Revision(entry.index);
         if entry.kind == EntryKind::Membership || entry.data.is_empty() {

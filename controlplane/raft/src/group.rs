@@ -215,7 +215,7 @@ impl<D: Disk> Group<D> {
         for (&to, sender) in &mut self.senders {
             match sender.tick() {
                 Some(outcome) => ended.push((to, outcome)),
-                None => queue_chunks(&mut self.outbox, to, sender),
+                None => queue_chunks(&mut self.outbox, self.node.mut_store(), to, sender),
             }
         }
         for (to, outcome) in ended {
@@ -272,7 +272,7 @@ impl<D: Disk> Group<D> {
         let Some(sender) = self.senders.get_mut(&from.get()) else { return };
         match sender.acknowledge(ack) {
             Some(outcome) => self.end_transfer(from.get(), outcome),
-            None => queue_chunks(&mut self.outbox, from.get(), sender),
+            None => queue_chunks(&mut self.outbox, self.node.mut_store(), from.get(), sender),
         }
     }
 
@@ -466,7 +466,7 @@ impl<D: Disk> Group<D> {
             let Some(snapshot) = self.node.store().snapshot().cloned() else { return };
             mark!("snapshot-sent");
             let mut sender = Sender::new(snapshot, message.term, self.config.chunk_bytes);
-            queue_chunks(&mut self.outbox, message.to, &mut sender);
+            queue_chunks(&mut self.outbox, self.node.mut_store(), message.to, &mut sender);
             self.senders.insert(message.to, sender);
             return;
         }
@@ -479,11 +479,12 @@ impl<D: Disk> Group<D> {
     pub fn wants_snapshot(&self) -> bool {
         let log = self.node.store();
         if self.applied.0 <= self.last_snapshot {
-            return false;
+            return log.is_snapshot_unreadable();
         }
-        let size = log.snapshot().map_or(0, |snapshot| snapshot.data.len() as u64);
+        let size = log.snapshot().map_or(0, |snapshot| snapshot.length);
         let is_small = size <= self.config.snapshot_bytes;
         log.snapshot_wanted()
+            || log.is_snapshot_unreadable()
             || (is_small && self.applied.0 - self.last_snapshot >= self.config.snapshot_entries)
             || log.bytes_since_snapshot() >= self.config.snapshot_bytes.max(size)
     }
@@ -564,7 +565,12 @@ impl<D: Disk> std::fmt::Debug for Group<D> {
     }
 }
 
-fn queue_chunks(outbox: &mut Vec<(MemberId, PeerBody)>, to: u64, sender: &mut Sender) {
+fn queue_chunks<D: Disk>(
+    outbox: &mut Vec<(MemberId, PeerBody)>,
+    log: &mut Log<D>,
+    to: u64,
+    sender: &mut Sender,
+) {
     let Some(to) = MemberId::new(to) else { return };
-    outbox.extend(sender.next_chunks().into_iter().map(|chunk| (to, PeerBody::SnapshotChunk(chunk))));
+    outbox.extend(sender.next_chunks(log).into_iter().map(|chunk| (to, PeerBody::SnapshotChunk(chunk))));
 }

@@ -10,10 +10,6 @@ pub use memory::{MemoryDisk, MemoryFile};
 
 use std::io;
 
-/// Bytes of a large file after which it is synced. A sync of the log may have to wait for the unsynced data
-/// of other files.
-const UNSYNCED_BYTES: usize = 8 << 20;
-
 /// Failed operation on a file.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {operation} {file}: {source}{remedy}", remedy = remedy(source))]
@@ -71,7 +67,7 @@ pub trait DiskFile {
     fn length(&self) -> Result<u64, DiskError>;
     /// Fills `buffer` from `offset` on; fails when the file ends before.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError>;
-    /// Writes `bytes` at `offset`, which may be the end.
+    /// Writes `bytes` at `offset`, which may be at or beyond the end.
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), DiskError>;
     /// Truncates the file.
     fn truncate(&mut self, length: u64) -> Result<(), DiskError>;
@@ -90,9 +86,10 @@ pub(crate) fn read_all<D: Disk>(disk: &mut D, name: &str) -> Result<Vec<u8>, Dis
 }
 
 /// Writes a whole file so that after a crash either the old or the new content is there.
-pub(crate) fn replace<D: Disk>(disk: &mut D, name: &str, parts: &[&[u8]]) -> Result<(), DiskError> {
+pub(crate) fn replace<D: Disk>(disk: &mut D, name: &str, bytes: &[u8]) -> Result<(), DiskError> {
     let mut file = create_temporary(disk, name)?;
-    write_whole(&mut file, parts)?;
+    file.write_at(0, bytes)?;
+    file.sync()?;
     publish(disk, name)
 }
 
@@ -108,21 +105,6 @@ pub(crate) fn create_temporary<D: Disk>(disk: &mut D, name: &str) -> Result<D::F
         disk.remove(&temporary)?;
     }
     disk.create(&temporary)
-}
-
-/// Writes the content of an empty file, and syncs it.
-pub(crate) fn write_whole<F: DiskFile>(file: &mut F, parts: &[&[u8]]) -> Result<(), DiskError> {
-    let mut offset = 0;
-    let mut synced = 0;
-    for chunk in parts.iter().flat_map(|part| part.chunks(UNSYNCED_BYTES)) {
-        if offset - synced >= UNSYNCED_BYTES as u64 {
-            file.sync()?;
-            synced = offset;
-        }
-        file.write_at(offset, chunk)?;
-        offset += chunk.len() as u64;
-    }
-    file.sync()
 }
 
 /// Gives the temporary file of `name`, which must be synced, that name durably.

@@ -36,7 +36,7 @@ pub(crate) fn load<D: Disk>(disk: &mut D) -> Result<Option<Identity>, LogError> 
 pub(crate) fn store<D: Disk>(disk: &mut D, identity: &Identity) -> Result<(), LogError> {
     let payload = serde_json::to_vec(identity)
         .map_err(|source| LogError::Document { file: FILE.to_owned(), source })?;
-    Ok(replace(disk, FILE, &[&seal(MAGIC, &payload)])?)
+    Ok(replace(disk, FILE, &seal(MAGIC, &payload))?)
 }
 
 /// The error for a document whose header does not verify.

@@ -9,8 +9,8 @@ mod storage;
 mod tests;
 
 pub use identity::Identity;
-pub(crate) use record::crc;
-pub use snapshot::{PendingSnapshot, Snapshot, WrittenSnapshot};
+pub(crate) use record::{RunningCrc, crc};
+pub use snapshot::{PendingSnapshot, Snapshot, SnapshotHeader, WrittenSnapshot};
 
 use crate::convert::{entry_from_raft, membership_from_raft, membership_to_raft};
 use crate::disk::{Disk, DiskFile};
@@ -62,7 +62,9 @@ pub struct Log<D: Disk> {
     /// Index and term of the entry before the first one.
     before: (u64, u64),
     entries: VecDeque<Entry>,
-    snapshot: Option<Snapshot>,
+    snapshot: Option<SnapshotHeader>,
+    /// Set when a transfer could not read the newest snapshot. It is not sent again, and a new one is due.
+    is_unreadable: bool,
     /// Bytes of entries since the last snapshot was begun.
     bytes_since_snapshot: u64,
     /// Set when a peer needs a snapshot that is newer than the newest.
@@ -80,9 +82,40 @@ impl<D: Disk> Log<D> {
         self.snapshot.is_none()
     }
 
-    /// The newest snapshot.
-    pub fn snapshot(&self) -> Option<&Snapshot> {
+    /// Header of the newest snapshot.
+    pub fn snapshot(&self) -> Option<&SnapshotHeader> {
         self.snapshot.as_ref()
+    }
+
+    /// Reads the whole state of a snapshot from its file, and verifies it.
+    pub fn read_snapshot(&mut self, header: &SnapshotHeader) -> Result<Vec<u8>, LogError> {
+        let data = self.read_chunk(header, 0, header.length)?;
+        header.verify(crc(&data))?;
+        Ok(data)
+    }
+
+    /// Reads a part of a snapshot's state, unverified. An error leaves the log usable.
+    pub(crate) fn read_chunk(
+        &mut self,
+        header: &SnapshotHeader,
+        start: u64,
+        length: u64,
+    ) -> Result<Vec<u8>, LogError> {
+        snapshot::read(&mut self.disk, header, start, length)
+    }
+
+    /// Notes that a transfer could not read a snapshot. Only the newest one needs to be written anew.
+    pub(crate) fn note_unreadable(&mut self, header: &SnapshotHeader, error: &LogError) {
+        if self.snapshot.as_ref() == Some(header) {
+            // The message of damage tells the user to replace the member, which is not needed here.
+            tracing::error!(?error, "the newest snapshot cannot be read; writing a new one");
+            self.is_unreadable = true;
+        }
+    }
+
+    /// Returns true when the newest snapshot must be written anew, even at the same index.
+    pub(crate) fn is_snapshot_unreadable(&self) -> bool {
+        self.is_unreadable
     }
 
     /// Binds the disk to a cluster, permanently.
@@ -128,14 +161,15 @@ impl<D: Disk> Log<D> {
     /// Replaces everything with a snapshot, for an installation or a recovery. Durable after [`Log::sync`]; a
     /// crash before leaves either the old log or the snapshot.
     fn install(&mut self, snapshot: Snapshot) -> Result<(), LogError> {
-        snapshot::store(&mut self.disk, &snapshot)?;
+        let header = snapshot::store(&mut self.disk, &snapshot)?;
         let (index, term) = (snapshot.index, snapshot.term);
         self.pending.clear();
         self.pending.push(Record::Reset { index, term });
         self.entries.clear();
         self.before = (index, term);
         self.membership = membership_to_raft(&snapshot.membership);
-        self.snapshot = Some(snapshot);
+        self.snapshot = Some(header);
+        self.is_unreadable = false;
         self.bytes_since_snapshot = 0;
         self.hard.commit = self.hard.commit.max(index);
         self.hard.term = self.hard.term.max(term);
@@ -273,21 +307,22 @@ impl<D: Disk> Log<D> {
     ) -> Result<PendingSnapshot<D::File>, LogError> {
         let membership = membership_from_raft(&self.membership);
         self.bytes_since_snapshot = 0;
-        snapshot::begin(&mut self.disk, Snapshot { index, term, membership, data: Arc::default() })
+        snapshot::begin(&mut self.disk, index, term, membership)
     }
 
     /// Makes a written snapshot the newest, and compacts the log up to the previous snapshot. Discards it
     /// instead if a newer snapshot was installed since it was begun.
     pub(crate) fn finish_snapshot(&mut self, written: WrittenSnapshot) -> Result<(), LogError> {
         let covered = self.snapshot.as_ref().map_or(0, |older| older.index);
-        if written.0.index <= covered {
+        if written.0.index < covered || (written.0.index == covered && !self.is_unreadable) {
             mark!("snapshot-superseded");
             return snapshot::discard(&mut self.disk, &written);
         }
         snapshot::adopt(&mut self.disk, &written)?;
         self.snapshot = Some(written.0);
         self.wanted.set(false);
-        self.compact(covered)
+        // A start cannot fall back to an unreadable snapshot, so the log before it stays.
+        if std::mem::take(&mut self.is_unreadable) { Ok(()) } else { self.compact(covered) }
     }
 
     /// Drops entries up to `index`, in memory and, by whole segments, on the disk.

@@ -2,7 +2,7 @@
 //! maps.
 
 use crate::message::{EntryKind, LogEntry};
-use crc_fast::{CrcAlgorithm, Digest, checksum};
+use crc_fast::{CrcAlgorithm, Digest, checksum, checksum_combine};
 
 /// The format version that this program writes.
 pub(crate) const VERSION: u32 = 1;
@@ -21,6 +21,28 @@ const RECORD_MAGIC: [u8; 4] = *b"BREC";
 /// CRC-32C.
 pub(crate) fn crc(bytes: &[u8]) -> u32 {
     low32(checksum(CrcAlgorithm::Crc32Iscsi, bytes))
+}
+
+/// Length and CRC-32C of bytes that come in parts.
+#[derive(Debug)]
+pub(crate) struct RunningCrc(Digest);
+
+impl RunningCrc {
+    pub(crate) fn new() -> Self {
+        Self(Digest::new(CrcAlgorithm::Crc32Iscsi))
+    }
+
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    pub(crate) fn length(&self) -> u64 {
+        self.0.get_amount()
+    }
+
+    pub(crate) fn crc(&self) -> u32 {
+        low32(self.0.finalize())
+    }
 }
 
 /// A 32-bit CRC as the library hands it out.
@@ -236,19 +258,21 @@ pub(crate) fn check_segment_header(segment: &[u8], sequence: u64) -> Header {
 
 /// Returns a sealed document: `payload` behind a header with magic, version, checksum and length.
 pub(crate) fn seal(magic: [u8; 8], payload: &[u8]) -> Vec<u8> {
-    seal_head(magic, payload, &[])
+    seal_head(magic, payload, &RunningCrc::new())
 }
 
-/// Beginning of a sealed document whose payload is `head`, then `tail`. The tail is not copied: the caller
-/// writes it behind.
-pub(crate) fn seal_head(magic: [u8; 8], head: &[u8], tail: &[u8]) -> Vec<u8> {
-    let length = ((head.len() + tail.len()) as u64).to_le_bytes();
-    let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
-    [&length, head, tail].into_iter().for_each(|part| digest.update(part));
+/// Beginning of a sealed document whose payload is `head`, then the bytes that `tail` has seen. The caller
+/// writes those bytes behind it.
+pub(crate) fn seal_head(magic: [u8; 8], head: &[u8], tail: &RunningCrc) -> Vec<u8> {
+    let length = (head.len() as u64 + tail.length()).to_le_bytes();
+    let mut sum = u64::from(crc(&[length.as_slice(), head].concat()));
+    if tail.length() > 0 {
+        sum = checksum_combine(CrcAlgorithm::Crc32Iscsi, sum, u64::from(tail.crc()), tail.length());
+    }
     let mut sealed = Vec::with_capacity(DOCUMENT_HEADER + head.len());
     sealed.extend_from_slice(&magic);
     sealed.extend_from_slice(&VERSION.to_le_bytes());
-    sealed.extend_from_slice(&low32(digest.finalize()).to_le_bytes());
+    sealed.extend_from_slice(&low32(sum).to_le_bytes());
     sealed.extend_from_slice(&length);
     sealed.extend_from_slice(head);
     sealed

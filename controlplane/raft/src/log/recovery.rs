@@ -2,7 +2,7 @@
 
 use super::identity::{self, Identity};
 use super::record::{self, HardState, Header, Record, SEGMENT_HEADER};
-use super::snapshot::{self, Snapshot};
+use super::snapshot::{self, SnapshotHeader};
 use super::{Log, LogConfig, Segment, Writer, create_segment, entry_bytes, segment_name};
 use crate::convert::{entry_to_raft, membership_to_raft};
 use crate::disk::{Disk, DiskFile, read_all};
@@ -87,6 +87,7 @@ impl<D: Disk> Log<D> {
             before,
             entries: replay.entries.into_iter().map(entry_to_raft).collect(),
             snapshot,
+            is_unreadable: false,
             bytes_since_snapshot,
             wanted: Cell::new(false),
         })
@@ -94,7 +95,7 @@ impl<D: Disk> Log<D> {
 }
 
 /// Returns the size of the entries that follow the snapshot.
-fn replay_bytes(entries: &[LogEntry], snapshot: Option<&Snapshot>) -> u64 {
+fn replay_bytes(entries: &[LogEntry], snapshot: Option<&SnapshotHeader>) -> u64 {
     let covered = snapshot.map_or(0, |snapshot| snapshot.index);
     entries.iter().filter(|entry| entry.index > covered).map(|entry| entry_bytes(&entry.data)).sum()
 }
@@ -268,7 +269,7 @@ impl Replay {
 
 /// Joins the snapshot with the log's entries; returns index and term of the entry before the first one that
 /// is kept.
-fn join(replay: &mut Replay, snapshot: Option<&Snapshot>) -> Result<(u64, u64), LogError> {
+fn join(replay: &mut Replay, snapshot: Option<&SnapshotHeader>) -> Result<(u64, u64), LogError> {
     let Some(snapshot) = snapshot else {
         if let Some(entry) = replay.entries.first() {
             return Err(LogError::Gap { from: 0, to: entry.index });
@@ -305,6 +306,7 @@ fn join(replay: &mut Replay, snapshot: Option<&Snapshot>) -> Result<(u64, u64), 
 mod tests {
     use super::*;
     use crate::disk::MemoryDisk;
+    use crate::log::Snapshot;
     use basalt_model::{DiskId, MemberId};
 
     #[test]
@@ -314,7 +316,8 @@ mod tests {
         let config = LogConfig { member, new_disk: DiskId::from_random(1), segment_bytes: 4096 };
         let mut log = Log::open(disk.clone(), config).unwrap();
         log.bootstrap(vec![7]).unwrap();
-        log.install_snapshot(Snapshot { index: 9, ..log.snapshot().unwrap().clone() }).unwrap();
+        let membership = log.snapshot().unwrap().membership.clone();
+        log.install_snapshot(Snapshot { index: 9, term: 1, membership, data: vec![7].into() }).unwrap();
         for _ in 0..3 {
             log.roll().unwrap();
         }

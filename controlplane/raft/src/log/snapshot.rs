@@ -1,18 +1,22 @@
-//! Snapshots on the disk: the newest two are kept.
+//! Snapshots on the disk: the newest two are kept. Only their headers stay in memory.
 
 use super::identity::bad_document;
-use super::record::{Reader, seal_head, unseal};
-use crate::disk::{
-    Disk, DiskFile, create_temporary, publish, read_all, replace, temporary_name, write_whole,
-};
+use super::record::{DOCUMENT_HEADER, Reader, RunningCrc, crc, seal_head, unseal};
+use crate::disk::{Disk, DiskError, DiskFile, create_temporary, publish, read_all, temporary_name};
 use crate::error::LogError;
 use crate::message::Membership;
+use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 
 const MAGIC: [u8; 8] = *b"BSLTSNAP";
 const PREFIX: &str = "snapshot-";
 /// Number of snapshots that are kept.
 const KEPT: usize = 2;
+/// Bytes of the encoded state that are gathered for one write.
+const BUFFER_BYTES: usize = 1 << 20;
+/// Bytes of a snapshot after which its file is synced. A sync of the log may have to wait for the unsynced
+/// data of other files.
+const UNSYNCED_BYTES: usize = 8 << 20;
 
 /// The state at an index of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,12 +31,29 @@ pub struct Snapshot {
     pub data: Arc<Vec<u8>>,
 }
 
-impl Snapshot {
+/// Description of a snapshot whose state is in a file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnapshotHeader {
+    /// The last log index that it covers.
+    pub index: u64,
+    /// The term of that entry.
+    pub term: u64,
+    /// Members of the group at that index.
+    pub membership: Membership,
+    /// Offset of the state in the file.
+    offset: u64,
+    /// Length of the state in bytes.
+    pub(crate) length: u64,
+    /// CRC-32C of the state.
+    pub(crate) crc: u32,
+}
+
+impl SnapshotHeader {
     fn file(&self) -> String {
         format!("{PREFIX}{:016x}-{:016x}", self.index, self.term)
     }
 
-    /// Bytes of the file before the state.
+    /// Bytes of the payload before the state.
     fn head(&self) -> Result<Vec<u8>, LogError> {
         let membership = serde_json::to_vec(&self.membership)
             .map_err(|source| LogError::Document { file: self.file(), source })?;
@@ -41,7 +62,15 @@ impl Snapshot {
         payload.extend_from_slice(&self.term.to_le_bytes());
         payload.extend_from_slice(&u32::try_from(membership.len()).unwrap_or(u32::MAX).to_le_bytes());
         payload.extend_from_slice(&membership);
-        Ok(seal_head(MAGIC, &payload, &self.data))
+        Ok(payload)
+    }
+
+    /// Checks the CRC of the whole state as it was read.
+    pub(crate) fn verify(&self, found: u32) -> Result<(), LogError> {
+        if found == self.crc {
+            return Ok(());
+        }
+        Err(LogError::Damaged { file: self.file(), offset: self.offset, problem: "the checksum is wrong" })
     }
 
     fn parse(file: &str, sealed: &[u8]) -> Result<Self, LogError> {
@@ -54,28 +83,74 @@ impl Snapshot {
         let length = reader.u32().and_then(|length| usize::try_from(length).ok()).ok_or_else(damaged)?;
         let membership = serde_json::from_slice(reader.take(length).ok_or_else(damaged)?)
             .map_err(|source| LogError::Document { file: file.to_owned(), source })?;
-        Ok(Self { index, term, membership, data: Arc::new(reader.0.to_vec()) })
+        let state = reader.0;
+        let offset = (sealed.len() - state.len()) as u64;
+        Ok(Self { index, term, membership, offset, length: state.len() as u64, crc: crc(state) })
     }
 }
 
 /// Snapshot whose index, term and membership are fixed, and whose state has yet to be written.
 #[derive(Debug)]
 pub struct PendingSnapshot<F> {
-    /// The snapshot, without its data.
-    snapshot: Snapshot,
+    /// The header, without the offset, length and CRC of the state.
+    header: SnapshotHeader,
     file: F,
 }
 
 /// Snapshot whose temporary file is whole and synced.
 #[derive(Debug)]
-pub struct WrittenSnapshot(pub(super) Snapshot);
+pub struct WrittenSnapshot(pub(super) SnapshotHeader);
 
 impl<F: DiskFile> PendingSnapshot<F> {
-    /// Writes and syncs the encoded state. It touches only its own file, so any thread may call it.
-    pub fn write(mut self, data: Vec<u8>) -> Result<WrittenSnapshot, LogError> {
-        self.snapshot.data = Arc::new(data);
-        write_whole(&mut self.file, &[&self.snapshot.head()?, &self.snapshot.data])?;
-        Ok(WrittenSnapshot(self.snapshot))
+    /// Streams the state that `encode` writes into the file, and syncs it. It touches only its own file, so
+    /// any thread may call it.
+    pub fn write(
+        self,
+        encode: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<WrittenSnapshot, LogError> {
+        let Self { header, file } = self;
+        let head = header.head()?;
+        let offset = (DOCUMENT_HEADER + head.len()) as u64;
+        let writer = StateWriter { file, offset, state: RunningCrc::new(), unsynced: 0 };
+        let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, writer);
+        let encoded = encode(&mut buffered).and_then(|()| buffered.flush());
+        let (StateWriter { mut file, state, .. }, _) = buffered.into_parts();
+        encoded.map_err(|error| {
+            let other = |source| DiskError::new("encode", &header.file(), source);
+            error.downcast::<DiskError>().unwrap_or_else(other)
+        })?;
+        // The beginning of the file holds length and checksum, so it is written last.
+        file.write_at(0, &seal_head(MAGIC, &head, &state))?;
+        file.sync()?;
+        Ok(WrittenSnapshot(SnapshotHeader { offset, length: state.length(), crc: state.crc(), ..header }))
+    }
+}
+
+/// Writer of the state into a snapshot's file. Each of its errors wraps a [`DiskError`].
+struct StateWriter<F> {
+    file: F,
+    /// Offset of the state in the file.
+    offset: u64,
+    state: RunningCrc,
+    /// Bytes since the last sync.
+    unsynced: usize,
+}
+
+impl<F: DiskFile> Write for StateWriter<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.unsynced >= UNSYNCED_BYTES {
+            self.file.sync().map_err(io::Error::other)?;
+            self.unsynced = 0;
+        }
+        let bytes = &bytes[..bytes.len().min(UNSYNCED_BYTES)];
+        self.file.write_at(self.offset + self.state.length(), bytes).map_err(io::Error::other)?;
+        self.state.update(bytes);
+        self.unsynced += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -89,11 +164,11 @@ fn names<D: Disk>(disk: &D) -> Result<Vec<String>, LogError> {
 pub(crate) fn load<D: Disk>(
     disk: &mut D,
     mut damaged: impl FnMut(LogError),
-) -> Result<Vec<Snapshot>, LogError> {
+) -> Result<Vec<SnapshotHeader>, LogError> {
     let mut snapshots = Vec::new();
     for name in names(disk)?.into_iter().rev() {
         let sealed = read_all(disk, &name)?;
-        match Snapshot::parse(&name, &sealed) {
+        match SnapshotHeader::parse(&name, &sealed) {
             Ok(snapshot) => snapshots.push(snapshot),
             Err(error @ LogError::Version { .. }) => return Err(error),
             Err(error) => damaged(error),
@@ -102,16 +177,39 @@ pub(crate) fn load<D: Disk>(
     Ok(snapshots)
 }
 
-/// Writes a snapshot durably, then removes those that are not kept.
-pub(crate) fn store<D: Disk>(disk: &mut D, snapshot: &Snapshot) -> Result<(), LogError> {
-    replace(disk, &snapshot.file(), &[&snapshot.head()?, &snapshot.data])?;
-    remove_old(disk)
+/// Reads `length` bytes of a snapshot's state from `start` on, unverified.
+pub(super) fn read<D: Disk>(
+    disk: &mut D,
+    header: &SnapshotHeader,
+    start: u64,
+    length: u64,
+) -> Result<Vec<u8>, LogError> {
+    let name = header.file();
+    let length = usize::try_from(length)
+        .map_err(|_| DiskError::new("read", &name, io::Error::from(io::ErrorKind::FileTooLarge)))?;
+    let mut bytes = vec![0; length];
+    disk.open(&name)?.read_at(header.offset + start, &mut bytes)?;
+    Ok(bytes)
 }
 
-/// Creates the temporary file of a snapshot that has no data yet.
-pub(super) fn begin<D: Disk>(disk: &mut D, snapshot: Snapshot) -> Result<PendingSnapshot<D::File>, LogError> {
-    let file = create_temporary(disk, &snapshot.file())?;
-    Ok(PendingSnapshot { snapshot, file })
+/// Writes a snapshot durably, then removes those that are not kept.
+pub(super) fn store<D: Disk>(disk: &mut D, snapshot: &Snapshot) -> Result<SnapshotHeader, LogError> {
+    let pending = begin(disk, snapshot.index, snapshot.term, snapshot.membership.clone())?;
+    let written = pending.write(|file| file.write_all(&snapshot.data))?;
+    adopt(disk, &written)?;
+    Ok(written.0)
+}
+
+/// Creates the temporary file of a snapshot that has no state yet.
+pub(super) fn begin<D: Disk>(
+    disk: &mut D,
+    index: u64,
+    term: u64,
+    membership: Membership,
+) -> Result<PendingSnapshot<D::File>, LogError> {
+    let header = SnapshotHeader { index, term, membership, offset: 0, length: 0, crc: 0 };
+    let file = create_temporary(disk, &header.file())?;
+    Ok(PendingSnapshot { header, file })
 }
 
 /// Makes a written snapshot the newest, durably, then removes those that are not kept.

@@ -66,13 +66,13 @@ impl<D: Disk> Storage for Log<D> {
         Ok(self.last().0)
     }
 
-    /// Returns the newest snapshot's metadata; its data is sent in chunks. If it is too old for `to`,
-    /// requests a new snapshot.
+    /// Returns the newest snapshot's metadata; its data is sent in chunks. If it is too old for `to`
+    /// or unreadable, requests a new snapshot.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let fits = |snapshot: &&super::Snapshot| {
+        let fits = |snapshot: &&super::SnapshotHeader| {
             let members = &snapshot.membership;
             let mut all = members.voters.iter().chain(&members.learners).chain(&members.voters_outgoing);
-            snapshot.index >= request_index && all.any(|id| *id == to)
+            !self.is_unreadable && snapshot.index >= request_index && all.any(|id| *id == to)
         };
         let Some(newest) = self.snapshot.as_ref().filter(fits) else {
             self.wanted.set(true);

@@ -1,7 +1,7 @@
 //! The log against a model of it, through crashes; and what damage is refused.
 
 use super::*;
-use crate::disk::{CrashStyle, MemoryDisk};
+use crate::disk::{CrashStyle, DiskFault, MemoryDisk};
 use proptest::prelude::*;
 use raft::Storage;
 use raft::eraftpb;
@@ -25,7 +25,7 @@ fn hard(term: u64, vote: u64, commit: u64) -> eraftpb::HardState {
 
 fn store_snapshot<D: Disk>(log: &mut Log<D>, index: u64, data: Vec<u8>) {
     let term = log.term(index).unwrap();
-    let written = log.begin_snapshot(index, term).unwrap().write(data).unwrap();
+    let written = log.begin_snapshot(index, term).unwrap().write(|file| file.write_all(&data)).unwrap();
     log.finish_snapshot(written).unwrap();
 }
 
@@ -234,6 +234,32 @@ fn a_damaged_snapshot_falls_back_to_the_older_one() {
     let older = disk.list().unwrap().into_iter().find(|name| name.starts_with("snapshot-")).unwrap();
     flip(&disk, &older, 40);
     assert!(matches!(open(&disk), Err(LogError::Damaged { .. })));
+}
+
+#[test]
+fn a_state_that_is_streamed_in_many_writes_is_read_back_and_verified() {
+    let disk = filled();
+    let mut log = open(&disk).unwrap();
+    let part: Vec<u8> = (0..=250).collect();
+    let pending = log.begin_snapshot(5, 1).unwrap();
+    let written = pending.write(|file| (0..40_000).try_for_each(|_| file.write_all(&part))).unwrap();
+    log.finish_snapshot(written).unwrap();
+    let header = log.snapshot().unwrap().clone();
+    disk.crash(CrashStyle::LoseAll);
+    let mut log = open(&disk).unwrap();
+    assert_eq!(log.snapshot(), Some(&header));
+    assert!(log.read_snapshot(&header).unwrap() == part.repeat(40_000));
+    flip(&disk, &disk.list().unwrap().pop().unwrap(), 5_000_000);
+    assert!(matches!(log.read_snapshot(&header), Err(LogError::Damaged { .. })));
+}
+
+#[test]
+fn a_full_disk_under_a_streamed_state_is_reported_with_its_remedy() {
+    let disk = filled();
+    let pending = open(&disk).unwrap().begin_snapshot(5, 1).unwrap();
+    disk.set_fault(Some(DiskFault::Full));
+    let error = pending.write(|file| file.write_all(b"state")).unwrap_err().to_string();
+    assert!(error.starts_with("cannot write snapshot-") && error.contains("free space"), "{error}");
 }
 
 #[test]
