@@ -9,10 +9,6 @@ use crate::api::Fatal;
 use crate::member::Member;
 use basalt_model::State;
 use basalt_raft::{Disk, DiskFile, Log, PendingSnapshot, WrittenSnapshot};
-use std::io::{self, Write};
-
-/// First byte of [`State::encode`], which names the encoding.
-const JSON: u8 = 1;
 
 /// View of the state, and the file that it is to be written to.
 #[derive(Debug)]
@@ -25,7 +21,7 @@ impl<F: DiskFile> SnapshotJob<F> {
     /// Encodes the view into the file, durably. After an error the member must not be used.
     pub fn run(self) -> Result<WrittenSnapshot, Fatal> {
         let Self { view, pending } = self;
-        Ok(pending.write(|file| encode(&view, file))?)
+        Ok(pending.write(|file| Ok(view.write_to(file)?))?)
     }
 }
 
@@ -54,26 +50,4 @@ pub(crate) fn stored_state<D: Disk>(log: &mut Log<D>) -> Result<Option<(u64, Sta
     let (index, data) = (header.index, log.read_snapshot(&header)?);
     let state = State::decode(&data).map_err(|source| Fatal::Snapshot { index, source })?;
     Ok(Some((index, state)))
-}
-
-/// Writes the bytes of [`State::encode`] without holding them in memory.
-fn encode(state: &State, file: &mut dyn Write) -> io::Result<()> {
-    if basalt_clock::planted!("request-ids-lost-in-snapshot") {
-        // The bug is planted in `State::encode`.
-        return file.write_all(&state.encode().map_err(io::Error::other)?);
-    }
-    file.write_all(&[JSON])?;
-    Ok(serde_json::to_writer(file, state)?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_streamed_state_has_the_bytes_of_an_encoded_state() {
-        let mut streamed = Vec::new();
-        encode(&State::new(), &mut streamed).unwrap();
-        assert_eq!(streamed, State::new().encode().unwrap());
-    }
 }

@@ -71,9 +71,14 @@ impl Command {
 }
 
 pub(crate) fn encode<T: serde::Serialize>(value: &T) -> Result<Vec<u8>, EncodeError> {
-    let mut bytes = vec![JSON];
-    serde_json::to_writer(&mut bytes, value)?;
+    let mut bytes = Vec::new();
+    write(value, &mut bytes)?;
     Ok(bytes)
+}
+
+pub(crate) fn write<T: serde::Serialize>(value: &T, mut out: impl std::io::Write) -> serde_json::Result<()> {
+    out.write_all(&[JSON]).map_err(serde_json::Error::io)?;
+    serde_json::to_writer(out, value)
 }
 
 pub(crate) fn document(bytes: &[u8]) -> Result<&[u8], DecodeError> {

@@ -4,7 +4,7 @@ use crate::command::{FeatureLevel, Receipt};
 use crate::data::{
     Data, KeepReservation, Lifecycle, RepairPolicy, Snapshot, SpaceUse, Volume, VolumeObserved,
 };
-use crate::encoding::{DecodeError, EncodeError, Stored, document, encode};
+use crate::encoding::{DecodeError, EncodeError, Stored, document, write};
 use crate::ids::{
     ClusterId, Epoch, Incarnation, MemberId, NodeName, RequestId, Revision, SnapshotName, VolumeId,
     VolumeName,
@@ -380,12 +380,19 @@ impl State {
 
     /// The bytes that go into a snapshot.
     pub fn encode(&self) -> Result<Vec<u8>, EncodeError> {
+        let mut bytes = Vec::new();
+        self.write_to(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    /// Writes the bytes of [`State::encode`] without holding them in memory.
+    pub fn write_to(&self, out: impl std::io::Write) -> serde_json::Result<()> {
         if basalt_clock::planted!("request-ids-lost-in-snapshot") {
             let mut forgetful = self.clone();
             forgetful.requests.clear();
-            return encode(&forgetful);
+            return write(&forgetful, out);
         }
-        encode(self)
+        write(self, out)
     }
 
     /// Decodes the bytes of [`State::encode`].
