@@ -123,7 +123,8 @@ pub struct SnapshotStatus {
     /// The pool that holds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// Findings of checksums and scrubs; absent without checksums. May lag by a few seconds.
+    /// Findings of checksums and scrubs; absent without checksums. May lag by a few seconds. With more than
+    /// 128 volumes, the progress of a scrub changes in steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub integrity: Option<IntegrityStatus>,
     /// `Ready`: volumes can be restored from it. `Synced`: the control plane has accepted the spec.

@@ -110,7 +110,8 @@ pub struct PoolStatus {
     /// Problem of the pool, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
-    /// Cache of the pool. A removed one is shown until it has drained. The numbers may lag by half a minute.
+    /// Cache of the pool. A removed one is shown until it has drained. The numbers may lag by half a minute,
+    /// or longer with more than 128 volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<CacheStatus>,
 }

@@ -478,7 +478,7 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<String>,
     /// Space that the volume takes in its pool, as a quantity, including space shared with snapshots. May lag
-    /// by a few seconds.
+    /// by a few seconds, or longer with more than 128 volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used: Option<String>,
     /// The node whose path is ANA-optimized.
@@ -520,7 +520,8 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["node".into(), "pool".into()]))]
     pub replicas: Vec<ReplicaStatus>,
-    /// Findings of checksums and scrubs; absent without checksums. May lag by a few seconds.
+    /// Findings of checksums and scrubs; absent without checksums. May lag by a few seconds. With more than
+    /// 128 volumes, the progress of a scrub changes in steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub integrity: Option<IntegrityStatus>,
     /// Outcome of `spec.revert`; absent before the first revert.

@@ -44,7 +44,7 @@ pub struct ReplicaStatus {
     pub pool: String,
     /// State of the replica as its node reports it.
     pub state: ReplicaState,
-    /// Progress of its rebuild in percent. May lag by a few seconds.
+    /// Progress of its rebuild in percent. May lag by a few seconds, or longer with more than 128 volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebuild_percent: Option<i32>,
     /// Problem of the replica, if there is one.

@@ -623,9 +623,9 @@ spec:
                       nullable: true
                       type: string
                     cache:
-                      description: >-
-                        Cache of the pool. A removed one is shown until it has drained. The numbers may
-                        lag by half a minute.
+                      description: |-
+                        Cache of the pool. A removed one is shown until it has drained. The numbers may lag by half a minute,
+                        or longer with more than 128 volumes.
                       nullable: true
                       properties:
                         capacity:

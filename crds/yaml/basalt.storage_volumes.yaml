@@ -813,9 +813,9 @@ spec:
                 nullable: true
                 type: string
               integrity:
-                description: >-
-                  Findings of checksums and scrubs; absent without checksums. May lag by a few
-                  seconds.
+                description: |-
+                  Findings of checksums and scrubs; absent without checksums. May lag by a few seconds. With more than
+                  128 volumes, the progress of a scrub changes in steps.
                 nullable: true
                 properties:
                   badBlocks:
@@ -1052,7 +1052,9 @@ spec:
                       description: The pool that holds it.
                       type: string
                     rebuildPercent:
-                      description: Progress of its rebuild in percent. May lag by a few seconds.
+                      description: >-
+                        Progress of its rebuild in percent. May lag by a few seconds, or longer with
+                        more than 128 volumes.
                       format: int32
                       nullable: true
                       type: integer
@@ -1259,7 +1261,7 @@ spec:
               used:
                 description: |-
                   Space that the volume takes in its pool, as a quantity, including space shared with snapshots. May lag
-                  by a few seconds.
+                  by a few seconds, or longer with more than 128 volumes.
                 nullable: true
                 type: string
               uuid:

@@ -166,9 +166,9 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               integrity:
-                description: >-
-                  Findings of checksums and scrubs; absent without checksums. May lag by a few
-                  seconds.
+                description: |-
+                  Findings of checksums and scrubs; absent without checksums. May lag by a few seconds. With more than
+                  128 volumes, the progress of a scrub changes in steps.
                 nullable: true
                 properties:
                   badBlocks:
