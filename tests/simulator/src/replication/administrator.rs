@@ -12,7 +12,6 @@ use crate::control::{node_name, pool_name};
 use crate::event;
 use crate::run::Violation;
 use basalt_clock::{Instant, Random};
-use basalt_core::Role;
 use basalt_model::recovery::{self, Inventories, Request};
 use basalt_model::{
     Drain, LinkKey, MemberId, Mutation, NodeName, Placement, RunningTime, State, Timestamp, Volume,
@@ -83,8 +82,9 @@ impl World {
         self.pass(Duration::from_millis(300))?;
         let member = pick(&mut self.random, &Vec::from_iter(self.control.admin.voters.iter().copied()));
         self.expect(ANSWER_MAX, "members join", |world| {
-            let status = world.control.processes[&member].running.as_ref()?.member.status();
-            (status.role == Role::Waiting).then(|| format!("member {member} has no log to copy"))
+            // A member changes its role when the first snapshot arrives, and its state once that is stored.
+            let state = world.control.processes[&member].running.as_ref()?.member.state();
+            state.cluster().is_none().then(|| format!("member {member} has no log to copy"))
         })?;
         event!("the directory of member {member} is copied at {}", self.state.revision());
         let process = &self.control.processes[&member];
