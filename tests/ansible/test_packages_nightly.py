@@ -61,7 +61,8 @@ def test_a_cluster_runs_hardened_renews_without_a_restart_and_keeps_its_data_thr
     a.run(INSTALL)
     assert a.run(f"systemctl show --property MainPID {UNITS}") == processes
 
-    a.run(f"kubectl-basalt cordon a --wait && systemctl stop {UNITS}")
+    a.run("kubectl-basalt cordon a --policy accept-outage --wait --deadline-s 120")
+    a.run(f"systemctl stop {UNITS}")
     assert a.run(f"systemctl show --value --property Result {UNITS}").split() == ["success"] * 2
     a.run("cp /etc/basalt/*.env /root && dpkg --purge basalt-node basalt-control basalt-cli")
     assert a.run("find /etc/systemd /etc/basalt -name 'basalt-*' -o -name '*.env'") == ""
