@@ -61,7 +61,7 @@ pub(super) struct Progress {
     pub(super) term: u64,
     /// Volumes whose target is this node.
     pub(super) targets: u32,
-    /// Those of them without an in-sync replica in the zone that is killed.
+    /// Targets on this node without an in-sync replica in the zone that is killed.
     pub(super) targets_without_zone: u32,
     /// Reason why the daemon has no session.
     pub(super) failure: Option<String>,
