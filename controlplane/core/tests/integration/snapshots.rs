@@ -60,21 +60,27 @@ fn a_crash_before_a_snapshot_is_finished_loses_nothing() {
 #[test]
 fn a_snapshot_from_the_leader_supersedes_the_one_in_progress() {
     let mut world = World::new(3, 3);
-    let (job, index) = begin(&mut world, 3, 3);
-    assert_ne!(world.leader(), Some(3));
-    world.cut_off.insert(3);
+    // This network reorders messages, and each chunk that overtakes another costs a retransmission.
+    for id in 1..=3 {
+        world.configs.get_mut(&id).unwrap().limits.chunk_bytes = 1 << 20;
+        restart(&mut world, id, CrashStyle::KeepAll);
+    }
+    world.wait_settled(3);
+    let id = world.leader().unwrap() % 3 + 1;
+    let (job, index) = begin(&mut world, id, 3);
+    world.cut_off.insert(id);
     add_nodes(&mut world, "after", 150);
     world.cut_off.clear();
     world.wait_settled(3);
-    let member = world.members.get_mut(&3).unwrap();
+    let member = world.members.get_mut(&id).unwrap();
     let installed = member.status().snapshot;
     assert!(installed > index);
     member.finish_snapshot(job.run().unwrap()).unwrap();
     assert_eq!(member.status().snapshot, installed);
-    assert!(!world.disks[&3].list().unwrap().iter().any(|name| name.ends_with(".tmp")));
-    restart(&mut world, 3, CrashStyle::LoseAll);
+    assert!(!world.disks[&id].list().unwrap().iter().any(|name| name.ends_with(".tmp")));
+    restart(&mut world, id, CrashStyle::LoseAll);
     world.wait_settled(3);
-    assert_eq!(world.members[&3].state().nodes().len(), 200);
+    assert_eq!(world.members[&id].state().nodes().len(), 200);
 }
 
 #[test]
