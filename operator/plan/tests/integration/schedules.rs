@@ -352,7 +352,9 @@ fn a_run_times_out_with_a_small_status_for_thousands_of_volumes() {
         world.add(&format!("v{number}"), "Online");
     }
     world.minutes(1, "Pending");
+    // By now each volume has had its turn.
     world.pass(300);
+    world.settle("Pending");
     assert_eq!(world.run().pending, 2000);
     world.pass(300);
     assert_eq!((world.run().pending, world.run().failed), (0, 2000));
