@@ -50,7 +50,8 @@ def wait_for_writes(host):
 def connect(cluster, host, nodes):
     """Connects a volume with a mount and one without, and checks the guards of both."""
     data, raw = {"name": "data", "mount": "/srv/my data"}, {"name": "raw"}
-    cluster.ask("create", "volume", "data", "--size=32Mi", "--thin", "--wait")
+    # The previous release gives a volume one replica by default.
+    cluster.ask("create", "volume", "data", "--size=32Mi", "--thin", "--replicas=3", "--wait")
     cluster.fill("raw", "--replicas=1")
     # The previous release admits hosts only by name. Such a host keeps its volumes.
     host.run(f"mkdir -p /etc/nvme && echo {HOST} >/etc/nvme/hostnqn")
