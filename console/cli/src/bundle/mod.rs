@@ -241,27 +241,35 @@ impl Collector {
         let (share, end, read_timeout) = (self.archive.share(parts.len()), self.end, self.read_timeout);
         let reads = stream::iter(&parts).map(|(pod, part)| async move {
             let mut kept = Tail { bytes: VecDeque::new(), limit: share, is_cut: false };
+            let mut lacks_end = false;
             let read = async {
                 match part {
                     Part::Log { container, previous } => {
                         read_log(release, pod, container, *previous, since, &mut kept).await
                     }
-                    Part::Metrics => release.metrics(pod).await.map(|page| kept.extend(page.as_bytes())),
+                    // A page begins with the metrics of the process, and those of its volumes follow.
+                    Part::Metrics => release.metrics(pod).await.map(|page| {
+                        let head = &page.as_bytes()[..page.len().min(share)];
+                        let length = head.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+                        lacks_end = page.len() > share;
+                        kept.extend(if lacks_end { &head[..length] } else { head });
+                    }),
                 }
             };
             let outcome = within(end.min(Instant::now() + read_timeout), read).await.and_then(|read| read);
-            (part.file(&pod.name_any()), kept, outcome)
+            (part.file(&pod.name_any()), kept, outcome.map(|()| lacks_end))
         });
         let mut reads = reads.buffer_unordered(READS_MAX).enumerate();
         while let Some((done, (name, mut kept, outcome))) = reads.next().await {
             self.progress.show(&format!("reading logs and metrics: {} of {}", done + 1, parts.len()));
             match outcome {
                 Err(error) => self.archive.note(&name, &error.to_string()),
-                Ok(()) if kept.is_cut => {
+                Ok(true) => self.archive.note(&name, "its last lines were cut for the limit of the size"),
+                Ok(false) if kept.is_cut => {
                     self.archive.note(&name, "its first lines were cut for the limit of the size")
                 }
-                Ok(()) if kept.bytes.is_empty() => self.archive.add_text(&name, &[])?,
-                Ok(()) => {}
+                Ok(false) if kept.bytes.is_empty() => self.archive.add_text(&name, &[])?,
+                Ok(false) => {}
             }
             if !kept.bytes.is_empty() {
                 self.archive.add_text(&name, kept.whole_lines())?;
