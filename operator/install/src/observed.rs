@@ -98,7 +98,7 @@ pub enum Detail {
     Nodes,
     /// Volumes, which only an upgrade needs.
     Volumes,
-    /// Snapshots, which only the choice and the restart of a batch need.
+    /// Snapshots, which only the choice and the restart of a batch of daemons need.
     Snapshots,
 }
 

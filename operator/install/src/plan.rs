@@ -358,7 +358,9 @@ fn finish_upgrade(
 fn needs(observed: &Observed, status: &StorageClusterStatus, step: &Step) -> Detail {
     match step {
         Step::Cordon(_) => Detail::Snapshots,
-        Step::Restart(indexes) if indexes.len() > 1 => Detail::Snapshots,
+        Step::Restart(indexes) if indexes.len() > 1 && !upgrade_cordons(status).is_empty() => {
+            Detail::Snapshots
+        }
         _ if observed.cluster.status.iter().chain([status]).any(|it| it.upgrade.is_some()) => Detail::Volumes,
         _ => Detail::Nodes,
     }

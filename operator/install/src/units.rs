@@ -111,7 +111,8 @@ impl Slot<'_> {
             )),
         };
         let storage_node = self.node.filter(|_| component == Component::Daemon).map(str::to_owned);
-        let machine = storage_node.as_ref().and_then(|node| self.observed.machines.get(node));
+        let goes_by_zone = matches!(component, Component::Daemon | Component::CsiNode);
+        let machine = self.node.filter(|_| goes_by_zone).and_then(|node| self.observed.machines.get(node));
         (
             Unit {
                 subject,

@@ -2,10 +2,10 @@
 //! taken.
 //!
 //! An upgrade records the problems that exist at its start. It pulls the new images, and then restarts the
-//! pods in the order of [`Component`]: one at a time, or a [`batch`] of daemons of one zone. Before each
-//! restart it waits until no new problem is left. A member stops only if a majority remains, and a daemon
-//! only after its targets have moved away and its vfio-user guests have stopped. The feature level is raised
-//! last.
+//! pods in the order of [`Component`]: one at a time, or a [`batch`] of daemons or node services of one zone.
+//! Before each restart it waits until no new problem is left. A member stops only if a majority remains, and
+//! a daemon only after its targets have moved away and its vfio-user guests have stopped. The feature level
+//! is raised last.
 
 pub(crate) mod batch;
 
@@ -40,9 +40,9 @@ pub(crate) struct Unit {
     pub(crate) component: Component,
     /// Name of the node, for a daemon.
     pub(crate) storage_node: Option<String>,
-    /// Zone of the node, for a daemon.
+    /// Zone of the node, for a daemon or a node service.
     pub(crate) zone: Option<String>,
-    /// True for a daemon whose Node is cordoned, or drained by an autoscaler.
+    /// True for a daemon or node service whose Node is cordoned, or drained by an autoscaler.
     pub(crate) is_drained: bool,
     pub(crate) health: Health,
     /// True for a member that is out of the group and listens at an address that its node does not have.
@@ -200,6 +200,9 @@ impl Situation<'_> {
         match first {
             Some((_, unit)) if unit.component == Component::Control && !self.can_spare(unit) => {
                 Step::Pause(format!("{} cannot stop: too few of the other members are healthy", unit.subject))
+            }
+            Some((index, unit)) if unit.component == Component::CsiNode => {
+                Step::Restart(self.node_services(index))
             }
             Some((index, unit)) => {
                 let (node, in_grace_period) = (unit.storage_node.as_ref(), self.is_in_grace_period(progress));

@@ -4,15 +4,19 @@
 //! its targets away and keeps new replicas off it. The daemons restart when all cordons are released, and the
 //! cordons end when the cluster is healthy again. A node that is not released in time goes alone. A batch of
 //! one node has no cordon.
+//!
+//! The CSI node services go in batches of the same size. No I/O passes through them, so they need no cordon
+//! and no stored batch (docs/decisions/0430-node-services-limits-and-unreadable-objects.md).
 
 use basalt_crds::StorageClusterStatus;
 use basalt_crds::storage_cluster::UpgradeStatus;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::{Health, Situation, Step, Unit};
+use crate::workloads::Component;
 use crate::{ControlView, handover};
 
-/// Most daemons in a batch. The others of the zone form further batches.
+/// Most pods in a batch. The others of the zone form further batches.
 const BATCH_MAX: usize = 32;
 /// Divisor of the number of nodes that gives the most that may be down. The control plane takes the loss of
 /// more for an outage (docs/decisions/0290-replacements-in-an-outage.md).
@@ -107,6 +111,18 @@ impl Situation<'_> {
         let others = others.filter_map(|(_, unit)| unit.storage_node.as_ref()).filter(|node| *node != head);
         (is_tried && !first.is_drained && is_fit(head))
             .then(|| select(control, std::iter::once(head).chain(others), is_fit))
+    }
+
+    /// Returns the index `first` of a node service, and those of its zone that restart with it. It goes alone
+    /// until one node service is ready with the new settings.
+    pub(super) fn node_services(&self, first: usize) -> Vec<usize> {
+        let all = || self.units.iter().filter(|unit| unit.component == Component::CsiNode);
+        let is_tried = all().any(|unit| unit.outdated.is_none() && unit.health == Health::Ready);
+        let limit = if is_tried { (all().count() / DOWN_NODES_DIVISOR).clamp(1, BATCH_MAX) } else { 1 };
+        let others = self.due().filter(|(index, unit)| {
+            *index != first && unit.component == Component::CsiNode && unit.zone == self.units[first].zone
+        });
+        std::iter::once(first).chain(others.map(|(index, _)| index)).take(limit).collect()
     }
 
     /// Returns the reason why the daemon of a cordoned node may not stop yet.

@@ -1,4 +1,4 @@
-//! Daemons of one zone that an upgrade restarts together.
+//! Daemons and node services of one zone that an upgrade restarts together.
 
 use basalt_crds::ZONE_LABEL;
 use basalt_crds::storage_cluster::ClusterPhase::{Paused, Ready, Upgrading};
@@ -60,6 +60,29 @@ fn one_daemon_goes_first_then_a_tenth_of_the_nodes_at_a_time_zone_by_zone() {
     assert_eq!(restarts(&mut world, 11), ["a", "ce", "gi", "km", "oq", "s", "bd", "fh", "jl", "np", "rt"]);
     run_to(&mut world, "restarting csi-controller");
     assert!(world.cordons.is_empty());
+}
+
+#[test]
+fn one_node_service_goes_first_then_a_tenth_at_a_time_without_cordons() {
+    let mut world = upgrading();
+    restarts(&mut world, 11);
+    run_to(&mut world, "restarting csi-controller");
+    let deletes =
+        |action: &Action| matches!(action, Action::DeletePod(name) if name.starts_with("basalt-csi-node-"));
+    let mut down: Vec<String> = Vec::new();
+    for _ in 0..200 {
+        let plan = world.tick(usize::MAX);
+        if plan.actions.iter().any(deletes) {
+            assert_eq!((plan.needs, world.cordons.len()), (Detail::Volumes, 0));
+            down.push(
+                ('a'..='t').filter(|node| !world.is_ready(&format!("basalt-csi-node-{node}"))).collect(),
+            );
+        }
+        if plan.status.phase == Some(Ready) {
+            break;
+        }
+    }
+    assert_eq!(down, ["a", "ce", "gi", "km", "oq", "s", "bd", "fh", "jl", "np", "rt"]);
 }
 
 #[test]
