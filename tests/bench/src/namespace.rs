@@ -21,7 +21,7 @@ impl Namespace {
     pub(crate) fn new() -> Result<Self> {
         let mut command = Command::new("unshare");
         command.args(["--net", "sh", "-c", "echo; exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut holder = Process(command.spawn().context("cannot run unshare")?);
+        let mut holder = Process::new(command.spawn().context("cannot run unshare")?)?;
         let said = holder.0.stdout.as_mut().context("no pipe")?;
         said.read_exact(&mut [0]).context("cannot make a network namespace: run as root")?;
         Ok(Self { holder })

@@ -132,18 +132,31 @@ pub(crate) fn serve() -> Result<()> {
     Ok(())
 }
 
-/// Target process; killed when dropped.
-pub(crate) struct Process(pub(crate) Child);
+/// Child process and its watchdog. The child is killed when this is dropped, or when this process dies.
+pub(crate) struct Process(pub(crate) Child, Option<Child>);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if let Err(error) = self.0.kill().and_then(|()| self.0.wait().map(drop)) {
-            eprintln!("the target process cannot be ended: {error}");
+        // The watchdog ends first, because the child's id may be reused after the wait.
+        for child in self.1.iter_mut().chain([&mut self.0]) {
+            if let Err(error) = child.kill().and_then(|()| child.wait().map(drop)) {
+                eprintln!("a child process cannot be ended: {error}");
+            }
         }
     }
 }
 
 impl Process {
+    /// Starts the watchdog, which waits for the end of a pipe from this process. A parent-death signal would
+    /// come too early: it follows the starting thread, and the thread of a network namespace ends at once.
+    pub(crate) fn new(child: Child) -> Result<Self> {
+        let (mut process, mut watchdog) = (Self(child, None), Command::new("sh"));
+        watchdog.arg("-c").arg(format!("read -r line; kill -KILL {}", process.0.id()));
+        watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        process.1 = Some(watchdog.spawn().context("cannot run sh")?);
+        Ok(process)
+    }
+
     fn resident_kib(&self) -> Result<u64> {
         let path = format!("/proc/{}/status", self.0.id());
         let status = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
@@ -157,7 +170,7 @@ impl Process {
 pub(crate) fn memory(queue_pairs: usize) -> Result<Memory> {
     let program = std::env::current_exe().context("cannot find this program")?;
     let child = Command::new(program).arg("serve").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-    let mut process = Process(child.context("cannot start the target")?);
+    let mut process = Process::new(child.context("cannot start the target")?)?;
     let mut line = String::new();
     let output = process.0.stdout.take().context("no output")?;
     std::io::BufRead::read_line(&mut std::io::BufReader::new(output), &mut line)?;
@@ -287,4 +300,19 @@ pub(crate) fn print_memory(memory: &Memory) {
     println!("  idle              {:>8} MiB", memory.idle_kib / 1024);
     println!("  connected         {:>8} MiB above that", above(memory.connected_kib));
     println!("  after full queues {:>8} MiB above that (bar: {BAR_MIB} for 1,000)", above(memory.used_kib));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_child_is_killed_when_the_pipe_of_its_watchdog_ends() {
+        let mut process = Process::new(Command::new("cat").stdin(Stdio::piped()).spawn().unwrap()).unwrap();
+        let watchdog = process.1.as_mut().unwrap();
+        drop(watchdog.stdin.take());
+        assert!(watchdog.wait().unwrap().success());
+        // Without the signal, `cat` would exit with 0 at the end of its input.
+        assert_eq!(process.0.wait().unwrap().code(), None);
+    }
 }

@@ -79,7 +79,7 @@ pub(crate) fn start(command: &mut Command, log: &Path, is_ready: impl Fn() -> bo
     let output = File::create(log)?;
     let child = command.stdout(output.try_clone()?).stderr(output).spawn();
     let program = command.get_program().display();
-    let mut process = Process(child.with_context(|| format!("cannot run {program}"))?);
+    let mut process = Process::new(child.with_context(|| format!("cannot run {program}"))?)?;
     let began = Instant::now();
     while !is_ready() {
         let starting = process.0.try_wait()?.is_none() && began.elapsed() < START_LIMIT;

@@ -117,7 +117,7 @@ impl Ceph {
         let log = File::options().create(true).append(true).open(self.folder.path().join("daemons.log"))?;
         let mut command = self.command(line);
         command.stdout(log.try_clone()?).stderr(log);
-        self.daemons.push(self.network.within(|| Ok(Process(command.spawn()?)))?);
+        self.daemons.push(self.network.within(|| Process::new(command.spawn()?))?);
         Ok(())
     }
 
