@@ -93,7 +93,7 @@ struct Sample<'a> {
     labels: [(&'static str, &'a str); 2],
     kind: MeteredKind,
     operations: u64,
-    /// A flush has no range.
+    /// Absent for a flush, which has no range, and for the trims of a device that is shown briefly.
     bytes: Option<u64>,
     errors: u64,
     succeeded: u64,
@@ -106,11 +106,16 @@ impl<'a> Sample<'a> {
     fn new(device: (&'static str, &'a str), kind: MeteredKind, seen: &IoSnapshot, is_detailed: bool) -> Self {
         let bounds = BUCKET_EXPONENTS.map(|exponent| Duration::from_nanos(1 << exponent));
         let below = |bound: Duration| (bound.as_secs_f64(), metric_value(seen.latency.count_below(bound)));
+        let has_bytes = match kind {
+            MeteredKind::Read | MeteredKind::Write => true,
+            MeteredKind::Trim => is_detailed,
+            MeteredKind::Flush => false,
+        };
         Self {
             labels: [device, ("kind", kind.name())],
             kind,
             operations: seen.operations(),
-            bytes: (kind != MeteredKind::Flush).then_some(seen.bytes),
+            bytes: has_bytes.then_some(seen.bytes),
             errors: seen.errors,
             succeeded: seen.latency.count(),
             seconds: seen.latency.sum().as_secs_f64(),

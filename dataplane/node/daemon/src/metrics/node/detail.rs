@@ -1,8 +1,7 @@
 //! Choice of the volumes that have all their series in a scrape (docs/reference/metrics.md).
 //!
 //! A replicated volume has over 200 series on each of its nodes. A node with few volumes shows them all. A
-//! larger node shows at most 19 for a volume without limits or a socket, and the others, its details, only on
-//! request.
+//! larger node shows at most 19 for a volume without a socket, and the others, its details, only on request.
 
 use std::collections::BTreeSet;
 
@@ -59,7 +58,7 @@ mod tests {
         MirrorCounts, MirrorStats, NodeReport, PoolCounts, SpaceCounts, SpaceReport, VolumeHealth,
         VolumeReport,
     };
-    use basalt_bdev::IoStats;
+    use basalt_bdev::{IoStats, LimitCounts, Rates};
     use basalt_desired::IntegrityReport;
     use basalt_lvol::id::{Generation, VolumeId};
     use basalt_lvol::{ChecksumStats, PoolUsage, ScrubStatus};
@@ -70,11 +69,11 @@ mod tests {
     use super::*;
 
     /// Series of a volume of [`Node`] with its five snapshots: its I/O, its replica's I/O, its mirror, its
-    /// space, and the checksums of six copies.
-    const ALL_SERIES: usize = 107 + 107 + 8 + (2 + 5) + 6 * 8;
+    /// space, the checksums of six copies, and its limits.
+    const ALL_SERIES: usize = 107 + 107 + 8 + (2 + 5) + 6 * 8 + 10;
 
     /// A node in the worst case: it has a replica and the mirror of every volume, and scrubs every copy. Each
-    /// volume has five snapshots.
+    /// volume has five snapshots and all limits.
     struct Node {
         meters: Meters,
         _open: Vec<Arc<IoStats>>,
@@ -113,6 +112,9 @@ mod tests {
             let (meters, disks) = (Meters::default(), ["/dev/a", "/dev/b"]);
             let mut open = disks.map(|disk| meters.disks.stats(disk.to_owned())).to_vec();
             let (mut mirrors, mut space, mut volumes) = (Vec::new(), Vec::new(), Vec::new());
+            let rates = Rates { iops: [1; 3], bandwidth: [1; 3], ..Rates::default() };
+            let limited = LimitCounts { rates, throttled: [2, 3], ..LimitCounts::default() };
+            meters.limits.send_replace((0..volume_count).map(|number| (id(number, 0), limited)).collect());
             for number in 0..volume_count {
                 let volume = id(number, 0);
                 open.push(meters.volumes.stats(volume.to_string()));
@@ -179,6 +181,8 @@ mod tests {
             }
         }
         assert!(page.contains(&format!("basalt_mirror_rebuilt_bytes_total{{volume_id=\"{volume}\"}} 0\n")));
+        let labels = format!("volume_id=\"{volume}\",direction=\"total\"");
+        assert!(page.contains(&format!("basalt_volume_throttled_requests_total{{{labels}}} 5\n")));
         assert!(page.contains("# TYPE basalt_volume_io_seconds summary\n"));
         assert!(page.contains("\nbasalt_daemon_details_omitted 1\n"));
     }

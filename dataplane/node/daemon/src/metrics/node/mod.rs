@@ -139,7 +139,7 @@ impl Meters {
         self.expose_devices(&detail, &mut exposition);
         pools::expose(&self.pools.borrow(), &detail, &mut exposition);
         mirrors::expose(&self.mirrors.borrow(), &detail, &mut exposition);
-        limits::expose(&self.limits.borrow(), &mut exposition);
+        limits::expose(&self.limits.borrow(), &detail, &mut exposition);
         if let Some(report) = &*self.reports.borrow() {
             report::expose(report, &mut exposition);
             super::caches::expose_states(report, &mut exposition);
