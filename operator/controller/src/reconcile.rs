@@ -135,7 +135,7 @@ async fn steps<K: Managed, C: ControlPlane>(
         }
         let seen = match unavailable.take() {
             Some(message) => Seen::Unreachable { message },
-            None => observe(&object, context).await,
+            None => observe(&object, context, &mut progress).await,
         };
         // The record comes first, because a deletion freezes it. Its refusal holds nothing up.
         if let (Seen::Answered { found, .. }, false) = (&seen, has_recorded)
@@ -222,15 +222,22 @@ fn note_request<K: Managed>(object: &K, intent: &Intent, error: Option<&ControlP
     );
 }
 
-async fn observe<K: Managed, C: ControlPlane>(object: &K, context: &Context<C>) -> Seen<K::Observed> {
-    let answers = async {
-        let cluster = context.control.cluster().await?;
-        Ok::<_, ControlPlaneError>((cluster, object.observe(&*context.control, &context.proofs).await?))
+/// Reads the object's records. A failure is the object's own if the control plane has just answered.
+async fn observe<K: Managed, C: ControlPlane>(
+    object: &K,
+    context: &Context<C>,
+    progress: &mut Progress,
+) -> Seen<K::Observed> {
+    let (seen, own_error) = match context.control.cluster().await {
+        Ok(cluster) => match object.observe(&*context.control, &context.proofs).await {
+            Ok(found) => (Seen::Answered { cluster, found }, None),
+            Err(error) => (Seen::Unreachable { message: error.to_string() }, Some(error.to_string())),
+        },
+        Err(error) => (Seen::Unreachable { message: error.to_string() }, None),
     };
-    match answers.await {
-        Ok((cluster, found)) => Seen::Answered { cluster, found },
-        Err(error) => Seen::Unreachable { message: error.to_string() },
-    }
+    progress.is_unreadable =
+        context.backoff.note_read(&key(object), own_error.as_deref(), tokio::time::Instant::now());
+    seen
 }
 
 /// Publishes the events, then the status. After a crash a repeated event is only counted twice, while a

@@ -77,12 +77,13 @@ pub(crate) fn plan<K: Kind>(
     let Some(mut facts) = Facts::of(object.metadata(), progress.accepted) else { return Plan::idle() };
     object.take_over(&mut facts, seen);
     let pass = Pass { object, facts, definition, seen, progress, now };
+    let shows_outage = || progress.is_unreadable || !pass.is_synced() || object.shows_every_outage();
     match (pass.facts.deleted.is_some(), pass.facts.has_finalizer) {
         (true, false) => Plan::idle(),
         // The finalizer comes before any request, so that a deletion always waits for the operator.
         (false, false) => Plan { finalizer: Finalizer::Add, ..Plan::idle() },
         // An outage concerns the whole cluster. Showing it would cost two writes for each object.
-        (false, true) if seen.found().is_none() && pass.is_synced() && !object.shows_every_outage() => {
+        (false, true) if seen.found().is_none() && !shows_outage() => {
             Plan { requeue: Requeue::Backoff, ..Plan::idle() }
         }
         (false, true) => K::plan_live(&pass),

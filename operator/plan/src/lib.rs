@@ -142,11 +142,13 @@ pub struct ObservedNode {
     pub trash: ObservedTrash,
 }
 
-/// Results of the intents of earlier plans, within one reconciliation.
+/// Results of the reads, and of the intents of earlier plans, within one reconciliation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Progress {
     /// Number of accepted intents.
     pub accepted: u32,
+    /// True if the reads of this object keep failing although the control plane answers.
+    pub is_unreadable: bool,
     /// Refused changes with their answers, oldest first. None is asked for again in this reconciliation.
     refused: Vec<(Mutation, Rejection)>,
 }

@@ -6,4 +6,5 @@ mod crash;
 mod election;
 mod real_apiserver;
 mod removal;
+mod unreadable;
 mod world;

@@ -2,7 +2,7 @@
 //! says so.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use basalt_calls::{Answer, Call};
@@ -28,6 +28,10 @@ pub(crate) struct Control {
     apiserver: Option<Apiserver>,
     held: Mutex<Held>,
     asked: AtomicUsize,
+    /// True if the query for the cluster fails, with which every observation begins.
+    pub(crate) is_down: AtomicBool,
+    /// True if the reads of volumes by name fail.
+    pub(crate) hides_volumes: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -50,7 +54,14 @@ impl Control {
         let state = State::at_level(FeatureLevel::SUPPORTED);
         let mut held = Held { state, revision: 0, random: SeededRandom::new(1) };
         held.apply(None, Body::Bootstrap { cluster: ClusterId::from_random(1) }).unwrap();
-        Self { faults, apiserver, held: Mutex::new(held), asked: AtomicUsize::new(0) }
+        Self {
+            faults,
+            apiserver,
+            held: Mutex::new(held),
+            asked: AtomicUsize::new(0),
+            is_down: AtomicBool::new(false),
+            hides_volumes: AtomicBool::new(false),
+        }
     }
 
     fn held(&self) -> MutexGuard<'_, Held> {
@@ -146,6 +157,9 @@ fn dead() -> ControlPlaneError {
 
 impl ControlPlane for Control {
     async fn cluster(&self) -> Result<ClusterId, ControlPlaneError> {
+        if self.is_down.load(Ordering::Relaxed) {
+            return Err(dead());
+        }
         self.read(|state| state.cluster().unwrap())
     }
 
@@ -162,6 +176,9 @@ impl ControlPlane for Control {
     }
 
     async fn volume(&self, name: &VolumeName) -> Result<Option<Volume>, ControlPlaneError> {
+        if self.hides_volumes.load(Ordering::Relaxed) {
+            return Err(dead());
+        }
         self.read(|state| state.volume_named(name).cloned())
     }
 
