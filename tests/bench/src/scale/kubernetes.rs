@@ -24,8 +24,9 @@ use super::members::report::HollowNode;
 use crate::daemon::program;
 use crate::lines::{self, Line, Part};
 use crate::peers::Process;
+use crate::scale::prometheus::{label, series};
 use crate::spdk::{self, free_address, start_listening};
-use apiserver::{Apiserver, Writes, label, series};
+use apiserver::{Apiserver, Writes};
 use provisioner::provision;
 
 /// Time without a write after which the operator counts as done.

@@ -3,6 +3,7 @@
 mod daemons;
 mod kubernetes;
 mod members;
+mod prometheus;
 
 use anyhow::Result;
 

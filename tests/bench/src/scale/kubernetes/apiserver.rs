@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use basalt_kube::{DEFINITION_WAITS, Fixture};
 
+use crate::scale::prometheus::{label, series};
+
 const WRITING_VERBS: [&str; 6] = ["POST", "PUT", "PATCH", "APPLY", "DELETE", "DELETECOLLECTION"];
 /// Groups whose requests are not counted. Leases are renewed at any size, and reviews store nothing.
 const IGNORED_GROUPS: [&str; 3] = ["coordination.k8s.io", "authentication.k8s.io", "authorization.k8s.io"];
@@ -80,20 +82,6 @@ impl fmt::Display for Writes {
         let kinds = self.0.iter().map(|(kind, count)| format!("{count} {kind}"));
         f.write_str(&Vec::from_iter(kinds).join(", "))
     }
-}
-
-/// Returns the labels and the value of each series of a metric, in Prometheus's text format.
-pub(super) fn series<'a>(page: &'a str, metric: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
-    page.lines().filter_map(move |line| {
-        let (labels, value) = line.strip_prefix(metric)?.strip_prefix('{')?.rsplit_once("} ")?;
-        Some((labels, value.parse().ok()?))
-    })
-}
-
-/// Returns the value of a label that has no comma; empty if the label is missing.
-pub(super) fn label<'a>(labels: &'a str, name: &str) -> &'a str {
-    let found = labels.split(',').filter_map(|pair| pair.split_once('=')).find(|(key, _)| *key == name);
-    found.map_or("", |(_, value)| value.trim_matches('"'))
 }
 
 #[cfg(test)]

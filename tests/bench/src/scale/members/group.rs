@@ -11,6 +11,7 @@ use super::CLUSTER;
 use crate::lines::Line;
 use crate::peers::Process;
 use crate::pool::large::memory_mib_of;
+use crate::scale::prometheus::{label, series};
 use crate::spdk::start_listening;
 
 pub(super) const MEMBERS: usize = 3;
@@ -116,12 +117,10 @@ impl Group {
 
 /// Returns the bound in seconds of the lowest bucket that holds all turns.
 fn longest_turn(metrics: &str) -> Option<f64> {
-    let buckets = metrics
-        .lines()
-        .filter_map(|line| line.strip_prefix("basalt_control_turn_seconds_bucket{le=\"")?.split_once("\"} "));
-    let buckets: Vec<_> = buckets.collect();
+    let buckets: Vec<_> = series(metrics, "basalt_control_turn_seconds_bucket").collect();
     let (_, turns) = buckets.last()?;
-    buckets.iter().find(|(_, below)| below == turns)?.0.parse().ok()
+    let (labels, _) = buckets.iter().find(|(_, below)| below >= turns)?;
+    label(labels, "le").parse().ok()
 }
 
 #[cfg(test)]
