@@ -2,6 +2,7 @@
 //! whatever differs from the replicated state, and pushes the node's desired state if that has changed.
 
 mod differing;
+mod listed;
 mod push;
 mod sweep;
 
@@ -41,7 +42,9 @@ struct Session {
     last_heard: Instant,
     observed: Option<NodeObserved>,
     volumes: BTreeMap<VolumeId, VolumeObserved>,
-    /// Ids whose report may differ from the state's, or be missing. A reconcile looks at no others.
+    /// Replicas of the node that the daemon has reported about (`listed.rs`).
+    listed: BTreeSet<VolumeId>,
+    /// Ids whose report or space may differ from the state's, or be missing. A reconcile looks at no others.
     differing: BTreeSet<VolumeId>,
     deleted: BTreeMap<VolumeId, u64>,
     reservations: BTreeMap<VolumeId, (Epoch, Reservation)>,
@@ -54,8 +57,6 @@ struct Session {
     pushed: Option<Revision>,
     /// Data keys that were sent last.
     keys: Vec<DataKey>,
-    /// True if something has changed since the last reconcile.
-    dirty: bool,
     /// True if the last reconcile found nothing to propose.
     settled: bool,
 }
@@ -65,6 +66,10 @@ struct Session {
 pub(crate) struct Sessions {
     sessions: BTreeMap<SessionId, Session>,
     by_node: BTreeMap<NodeName, SessionId>,
+    /// Sessions for which something has changed since their last reconcile.
+    dirty: BTreeSet<SessionId>,
+    /// Reverse index of the sessions' listed ids.
+    reporters: BTreeSet<(VolumeId, SessionId)>,
     /// Nodes that are live in the state but have no session, with the start of their absence.
     absent: BTreeMap<NodeName, Instant>,
     sent: SentStates,
@@ -105,6 +110,10 @@ impl Sessions {
     fn remove(&mut self, id: SessionId) -> Option<Session> {
         let session = self.sessions.remove(&id)?;
         self.waiting.remove(&id);
+        self.dirty.remove(&id);
+        for listed in &session.listed {
+            self.reporters.remove(&(*listed, id));
+        }
         if self.by_node.get(&session.hello.node) == Some(&id) {
             self.by_node.remove(&session.hello.node);
             self.sent.forget(&session.hello.node);
@@ -112,27 +121,19 @@ impl Sessions {
         Some(session)
     }
 
-    /// Drops the reports about a deleted volume or snapshot, which would be stale if it were restored.
-    fn forget(&mut self, id: VolumeId) {
-        for session in self.sessions.values_mut() {
-            session.volumes.remove(&id);
-            session.space.remove(&id);
-        }
-    }
-
     /// Marks the sessions that report an unlisted replica of a volume for a reconcile. The state ignores such
     /// a report while the volume is in the trash, and the daemon does not repeat it.
     fn note_unlisted(&mut self, id: VolumeId) {
-        for session in self.sessions.values_mut() {
-            session.dirty |= session.observed.as_ref().is_some_and(|seen| seen.unlisted.contains_key(&id));
+        for (session_id, session) in &self.sessions {
+            if session.observed.as_ref().is_some_and(|seen| seen.unlisted.contains_key(&id)) {
+                self.dirty.insert(*session_id);
+            }
         }
     }
 
     /// Marks a node's session for a reconcile.
     pub(crate) fn note(&mut self, node: &NodeName) {
-        if let Some(session) = self.of_node(node) {
-            session.dirty = true;
-        }
+        self.dirty.extend(self.by_node.get(node).copied());
     }
 
     fn of_node(&mut self, node: &NodeName) -> Option<&mut Session> {
@@ -184,6 +185,7 @@ impl<D: Disk> Member<D> {
                     last_heard: self.now.monotonic,
                     observed: None,
                     volumes: BTreeMap::new(),
+                    listed: BTreeSet::new(),
                     differing: BTreeSet::new(),
                     deleted: BTreeMap::new(),
                     reservations: BTreeMap::new(),
@@ -193,10 +195,10 @@ impl<D: Disk> Member<D> {
                     reported: Revision(0),
                     pushed: None,
                     keys: Vec::new(),
-                    dirty: true,
                     settled: false,
                 };
                 self.sessions.sessions.insert(id, session);
+                self.sessions.dirty.insert(id);
             }
         }
     }
@@ -243,12 +245,13 @@ impl<D: Disk> Member<D> {
         (self.state.level().node_protocol(), NODE_PROTOCOL.1)
     }
 
-    fn report(&mut self, id: SessionId, report: Report) {
+    fn report(&mut self, id: SessionId, mut report: Report) {
         let now = self.now.monotonic;
+        self.sessions.list(&self.state, id, &mut report);
         let Some(session) = self.sessions.sessions.get_mut(&id) else { return };
         session.last_heard = now;
         session.reported = report.revision;
-        session.dirty = true;
+        self.sessions.dirty.insert(id);
         session.note_report(&self.state, &report);
         match (session.phase, report.full) {
             (Phase::Binding, _) | (Phase::Welcomed, false) => {
@@ -267,23 +270,18 @@ impl<D: Disk> Member<D> {
         if report.observed.is_some() {
             session.observed = report.observed;
         }
-        // Keep reports only about this node's volumes, which bounds a session's memory.
-        let node = &session.hello.node;
-        let ours: BTreeSet<VolumeId> = self.state.ids_on(node).collect();
-        session.volumes.extend(report.volumes.into_iter().filter(|(id, _)| ours.contains(id)));
-        session.volumes.retain(|id, _| ours.contains(id));
-        session.differing.retain(|id| ours.contains(id));
+        session.volumes.extend(report.volumes);
         session.space.extend(report.space);
-        session.space.retain(|id, _| ours.contains(id));
+        session.reservations.extend(report.reservations);
+        let node = &session.hello.node;
         let ordered: BTreeSet<VolumeId> = self.state.tombstones_on(node).map(|order| order.volume).collect();
         session.deleted.extend(report.deleted);
         session.deleted.retain(|id, _| ordered.contains(id));
         session.trash.extend(report.trash);
         session.trash.retain(|id, _| self.state.trash().entries().contains_key(id));
         session.newer = report.newer;
-        session.newer.retain(|id, _| ours.contains(id) || self.state.trash().entries().contains_key(id));
-        session.reservations.extend(report.reservations.into_iter().filter(|(id, _)| ours.contains(id)));
-        session.reservations.retain(|id, _| ours.contains(id));
+        let trash = self.state.trash().entries();
+        session.newer.retain(|id, _| self.state.has_replica(node, *id) || trash.contains_key(id));
     }
 
     /// Ends a session, or does not begin it.
@@ -362,9 +360,7 @@ impl<D: Disk> Member<D> {
         if !self.ready_to_lead() {
             return;
         }
-        let dirty: Vec<SessionId> =
-            self.sessions.sessions.iter().filter(|(_, session)| session.dirty).map(|(id, _)| *id).collect();
-        for id in dirty {
+        for id in std::mem::take(&mut self.sessions.dirty) {
             self.reconcile_session(id);
         }
     }
@@ -372,7 +368,8 @@ impl<D: Disk> Member<D> {
     fn reconcile_session(&mut self, id: SessionId) {
         let (min, max) = self.protocol();
         let Some(session) = self.sessions.sessions.get_mut(&id) else { return };
-        (session.dirty, session.settled) = (false, false);
+        self.sessions.dirty.remove(&id);
+        session.settled = false;
         if session.version < min {
             return self.refuse(id, SessionRefusal::Version { min, max });
         }
@@ -434,16 +431,13 @@ impl<D: Disk> Member<D> {
 
     /// Marks the sessions with pending proposals as dirty, so that a lost proposal is repeated.
     pub(crate) fn retry_sessions(&mut self) {
-        for session in self.sessions.sessions.values_mut() {
-            session.dirty |= !session.settled;
-        }
+        let unsettled = self.sessions.sessions.iter().filter(|(_, session)| !session.settled);
+        self.sessions.dirty.extend(unsettled.map(|(id, _)| *id));
     }
 
     /// Marks every session as dirty.
     pub(crate) fn recheck_sessions(&mut self) {
-        for session in self.sessions.sessions.values_mut() {
-            session.dirty = true;
-        }
+        self.sessions.dirty.extend(self.sessions.sessions.keys().copied());
     }
 
     /// Returns the tombstones whose deletion the daemon has confirmed.
@@ -518,7 +512,7 @@ impl<D: Disk> Member<D> {
             observed,
             volumes,
             trash: session.trash.clone(),
-            space: session.space.clone(),
+            space: session.differing.iter().filter_map(|id| Some((*id, *session.space.get(id)?))).collect(),
             newer: session.newer.clone(),
         }
     }
@@ -526,6 +520,7 @@ impl<D: Disk> Member<D> {
     /// Marks the sessions that a command's changes affect as dirty.
     pub(crate) fn note_changes(&mut self, changes: &[Change]) {
         self.sessions.sent.note_changes(&self.state, changes);
+        self.sessions.unlist(&self.state, changes);
         self.sessions.note_differing(&self.state, changes);
         for change in changes {
             match change {
@@ -548,8 +543,9 @@ impl<D: Disk> Member<D> {
                         self.sessions.note(&node);
                     }
                 }
-                Change::VolumeRemoved(id, _) | Change::SnapshotRemoved(id, _) => self.sessions.forget(*id),
-                Change::Member(_)
+                Change::VolumeRemoved(..)
+                | Change::SnapshotRemoved(..)
+                | Change::Member(_)
                 | Change::MemberRemoved(_)
                 | Change::Trash(_)
                 | Change::Key(_)

@@ -348,6 +348,16 @@ impl State {
         self.data.ids_on(node)
     }
 
+    /// Returns true if a volume or snapshot has a replica on this node.
+    pub fn has_replica(&self, node: &NodeName, id: VolumeId) -> bool {
+        self.data.has_replica(node, id)
+    }
+
+    /// Last measurement of the space of a node's replica.
+    pub fn last_space(&self, node: &NodeName, id: VolumeId) -> Option<basalt_desired::SpaceReport> {
+        self.data.measured(id, node)
+    }
+
     /// Last report of a node about its replica of a volume or snapshot that is in use.
     pub fn last_report(&self, node: &NodeName, id: VolumeId) -> Option<&VolumeObserved> {
         self.data.last_report(node, id)

@@ -15,6 +15,15 @@ impl Session {
         let changed = report.volumes.iter().filter(|(id, seen)| self.volumes.get(*id) != Some(*seen));
         let gone = self.volumes.keys().filter(|id| report.full && !report.volumes.contains_key(*id));
         self.differing.extend(changed.map(|(id, _)| id).chain(gone).copied());
+        let measured = report.space.iter().filter(|(id, space)| self.space.get(*id) != Some(*space));
+        self.differing.extend(measured.map(|(id, _)| *id));
+    }
+
+    /// Returns true if the state lacks the report or the space of a replica.
+    fn differs(&self, state: &State, id: VolumeId) -> bool {
+        let node = &self.hello.node;
+        state.last_report(node, id) != self.volumes.get(&id)
+            || self.space.get(&id).is_some_and(|space| state.last_space(node, id) != Some(*space))
     }
 }
 
@@ -37,10 +46,10 @@ impl Sessions {
         let mut missed = Vec::new();
         for name in nodes_of(state, id) {
             if let Some(session) = self.of_node(name).filter(|session| session.phase == Phase::Synced)
-                && state.last_report(name, id) != session.volumes.get(&id)
+                && session.differs(state, id)
                 && session.differing.insert(id)
             {
-                session.dirty = true;
+                self.note(name);
                 missed.push(name.clone());
             }
         }
@@ -49,17 +58,20 @@ impl Sessions {
 
     /// Drops the ids whose report equals the state's.
     pub(super) fn narrow_differing(&mut self, state: &State, id: SessionId) {
-        let Some(Session { hello, volumes, differing, .. }) = self.sessions.get_mut(&id) else { return };
-        let differs = |id: &VolumeId| state.last_report(&hello.node, *id) != volumes.get(id);
+        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let mut differing = std::mem::take(&mut session.differing);
         differing.retain(|id| {
             mark!("report-entry-compared");
-            differs(id)
+            session.differs(state, *id)
         });
         debug_assert!(
-            state.ids_on(&hello.node).all(|id| differing.contains(&id) || !differs(&id)),
+            state
+                .ids_on(&session.hello.node)
+                .all(|id| differing.contains(&id) || !session.differs(state, id)),
             "a difference in the report of {} was missed",
-            hello.node
+            session.hello.node
         );
+        session.differing = differing;
     }
 }
 

@@ -39,8 +39,9 @@ impl<D: Disk> Member<D> {
                 // The daemon gets a whole state again. It accepts one with the revision that it has.
                 sessions.sent.forget(&name);
                 if let Some(session) = sessions.of_node(&name) {
-                    (session.pushed, session.dirty) = (None, true);
+                    session.pushed = None;
                 }
+                sessions.note(&name);
                 missed.push(name);
             }
             debug_assert!(missed.is_empty(), "a change of {id} was missed on {missed:?}");

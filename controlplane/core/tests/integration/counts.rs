@@ -214,6 +214,7 @@ fn report(session: SessionId, desired: &DesiredNode) -> Report {
     }
     report.revision = Revision(desired.revision.index);
     report.volumes = online(desired);
+    report.space = desired.volumes.iter().map(|volume| (volume.id, Default::default())).collect();
     for volume in &desired.volumes {
         report.volumes.get_mut(&volume.id).unwrap().attached_revision =
             volume.attached.revision.map(Revision);

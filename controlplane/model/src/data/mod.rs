@@ -169,6 +169,12 @@ impl Data {
         sets.into_iter().flatten().flatten().copied()
     }
 
+    /// Returns true if [`Self::ids_on`] has this id.
+    pub(crate) fn has_replica(&self, node: &NodeName, id: VolumeId) -> bool {
+        let sets = [self.index.by_node.get(node), self.index.snapshots_by_node.get(node)];
+        sets.into_iter().flatten().any(|ids| ids.contains(&id))
+    }
+
     /// Last report of a node about its replica of a volume or snapshot that is in use.
     pub(crate) fn last_report(&self, node: &NodeName, id: VolumeId) -> Option<&VolumeObserved> {
         self.dataset(id)

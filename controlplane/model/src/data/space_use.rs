@@ -83,6 +83,7 @@ impl Data {
         reports: &BTreeMap<VolumeId, SpaceReport>,
     ) -> BTreeMap<VolumeId, SpaceReport> {
         let is_new = |(id, report): &(&VolumeId, &SpaceReport)| {
+            basalt_clock::mark!("report-entry-compared");
             self.measured(**id, node) != Some(**report)
                 && self.pools_of(**id).iter().any(|at| at.node == *node)
         };
