@@ -40,7 +40,7 @@ impl DataKeys {
         if self.keys.is_empty() {
             return Vec::new();
         }
-        let served = state.volumes_on(node).filter(|volume| volume.lifecycle == Lifecycle::Active);
+        let served = state.encrypted_on(node).filter(|volume| volume.lifecycle == Lifecycle::Active);
         let keys: BTreeMap<_, _> =
             served.filter_map(|volume| Some((volume.key?, self.get(state, volume.key?)?))).collect();
         keys.into_values().cloned().collect()

@@ -318,6 +318,11 @@ impl State {
         self.data.volumes_on(node)
     }
 
+    /// The encrypted volumes whose data is on this node, by id.
+    pub fn encrypted_on(&self, node: &NodeName) -> impl Iterator<Item = &Volume> {
+        self.data.encrypted_on(node)
+    }
+
     /// The snapshots by id.
     pub fn snapshots(&self) -> &Table<VolumeId, Snapshot> {
         self.data.snapshots()

@@ -32,8 +32,11 @@ impl Data {
     }
 
     pub(crate) fn idle_bases(&self, placement: &Placement) -> impl Iterator<Item = &Snapshot> {
-        self.snapshots_on(&placement.node)
-            .filter(|base| self.expendable.contains(&base.id) && !base.is_going())
+        let on_node = self.index.snapshots_by_node.get(&placement.node).into_iter();
+        on_node
+            .flat_map(|ids| ids.intersection(&self.expendable))
+            .filter_map(|id| self.snapshots.get(id))
+            .filter(|base| !base.is_going())
             .filter(move |base| base.placements().any(|at| at == placement) && !self.is_being_restored(base))
     }
 

@@ -19,6 +19,10 @@ pub(super) struct Index {
     pub(super) snapshots_by_node: Table<NodeName, BTreeSet<VolumeId>>,
     pub(super) snapshots_by_source: Table<VolumeId, BTreeSet<VolumeId>>,
     pub(super) clones_by_origin: Table<VolumeId, BTreeSet<VolumeId>>,
+    /// Volumes that wait for the data of a snapshot, by the snapshot.
+    pub(super) restores: BTreeMap<VolumeId, BTreeSet<VolumeId>>,
+    /// Volumes with a key, by node.
+    pub(super) encrypted: Table<NodeName, BTreeSet<VolumeId>>,
     pub(super) released_volumes: BTreeSet<VolumeId>,
     pub(super) released_snapshots: BTreeSet<VolumeId>,
     /// Volumes, then snapshots (`true`) that are being deleted, by node.
@@ -79,8 +83,17 @@ impl Index {
                 if let Some(origin) = volume.origin() {
                     self.clones_by_origin.edit(&origin, list);
                 }
+                if let Some(snapshot) = volume.restored_from
+                    && volume.lifecycle == Lifecycle::Active
+                    && !volume.provisioned
+                {
+                    edit(&mut self.restores, &snapshot, list);
+                }
                 for placement in volume.placements() {
                     self.by_node.edit(&placement.node, list);
+                    if volume.key.is_some() {
+                        self.encrypted.edit(&placement.node, list);
+                    }
                     edit(&mut self.claims, placement, |sum| claim(sum, volume.claim_on(&placement.node)));
                     let mapped = u128::from(volume.unshared_in(placement).0);
                     edit(

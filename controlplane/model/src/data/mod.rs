@@ -130,6 +130,11 @@ impl Data {
         self.index.by_node.get(node).into_iter().flatten().filter_map(|id| self.volumes.get(id))
     }
 
+    /// The encrypted volumes whose data is on this node, by id.
+    pub(crate) fn encrypted_on(&self, node: &NodeName) -> impl Iterator<Item = &Volume> {
+        self.index.encrypted.get(node).into_iter().flatten().filter_map(|id| self.volumes.get(id))
+    }
+
     /// The snapshots by id.
     pub(crate) fn snapshots(&self) -> &Table<VolumeId, Snapshot> {
         &self.snapshots
@@ -219,10 +224,8 @@ impl Data {
 
     /// A volume that is being restored from a snapshot on this node.
     pub(crate) fn restoring(&self, snapshot: VolumeId, node: &NodeName) -> Option<&Volume> {
-        self.volumes_on(node).find(|volume| {
-            let waits = volume.lifecycle == Lifecycle::Active && !volume.provisioned;
-            waits && volume.restored_from == Some(snapshot)
-        })
+        let mut ids = self.index.restores.get(&snapshot)?.intersection(self.index.by_node.get(node)?);
+        self.volumes.get(ids.next()?)
     }
 
     /// Returns the released snapshots of a volume that were never taken, with the generation of their

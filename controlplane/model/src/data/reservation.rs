@@ -43,7 +43,13 @@ impl Data {
     /// Recorded reservations of the volumes that a node serves.
     pub(crate) fn reservations_on(&self, node: &NodeName) -> BTreeMap<VolumeId, Reservation> {
         let kept = |id: VolumeId| Some((id, self.reservations.get(&id)?.clone()));
-        self.volumes_on(node).filter_map(|volume| kept(volume.id)).collect()
+        let Some(ids) = self.index.by_node.get(node) else { return BTreeMap::new() };
+        // Most volumes have no reservation, so the walk takes the shorter of the two lists.
+        if self.reservations.len() < ids.len() {
+            self.reservations.keys().copied().filter(|id| ids.contains(id)).filter_map(kept).collect()
+        } else {
+            ids.iter().copied().filter_map(kept).collect()
+        }
     }
 
     pub(crate) fn set_reservation(&mut self, volume: VolumeId, reservation: Reservation) {

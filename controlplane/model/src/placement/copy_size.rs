@@ -59,7 +59,8 @@ impl Pools<'_> {
         is_known.then(|| self.data.charged_with_snapshots(volume.id, &volume.placement))
     }
 
-    /// Data that is on its way to each pool. A volume and its snapshots count once.
+    /// Data that is on its way to each pool. A volume and its snapshots count once. Nodes that are not live
+    /// are left out: they take no replica, and after the loss of a zone they have most of the entries.
     pub(crate) fn arrivals(&self) -> Arrivals {
         let of_pool = |(placement, ids): (&Placement, _)| {
             let mut wanted: BTreeMap<VolumeId, Bytes> = BTreeMap::new();
@@ -78,7 +79,7 @@ impl Pools<'_> {
                 |(family, data): (_, Bytes)| data.0.saturating_sub(self.present(family, placement).0);
             (placement.clone(), Bytes(wanted.into_iter().map(lacking).fold(0, u64::saturating_add)))
         };
-        self.data.arriving().iter().map(of_pool).collect()
+        self.data.arriving().iter().filter(|(pool, _)| self.nodes.is_live(&pool.node)).map(of_pool).collect()
     }
 
     /// Data of a volume and its snapshots that a pool has already, or gets with the volume's origin.
