@@ -12,12 +12,13 @@ use crate::ids::{
 };
 use crate::mutation::Mutation;
 use crate::nodes::{CommittedSpace, Demand, NoFit, Placement, Selector};
-use crate::placement::{self, Arrivals, CopySize, Request, Service, Spread};
+use crate::placement::{self, Arrivals, CopySize, Fit, Request, Service, Spread};
 use crate::refusal::Refusal;
 use crate::state::{Member, State};
 use basalt_clock::Random;
 use basalt_desired::{Login, LoginKey, Proof, ReplicaRole};
 use basalt_ids::ReplicaId;
+use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -275,6 +276,7 @@ pub(crate) fn create_volume(
         state,
         reserved,
         arrivals: state.pools().arrivals(),
+        fits: OnceCell::new(),
         spec: &spec,
         is_default,
         demand,
@@ -332,6 +334,8 @@ struct Search<'a> {
     state: &'a State,
     reserved: &'a BTreeMap<Placement, CommittedSpace>,
     arrivals: Arrivals,
+    /// Pools that fit a replica which is not bound to a node. They are judged once for all replicas.
+    fits: OnceCell<Vec<Fit>>,
     spec: &'a VolumeSpec,
     /// True if the request has stated no count.
     is_default: bool,
@@ -401,12 +405,13 @@ impl Search<'_> {
     fn next(&self, node: Option<&NodeName>, chosen: &[Placement]) -> Result<Placement, NoFit> {
         let selector = Selector { node: node.cloned(), ..self.spec.selector.clone() };
         let spread = Spread::of(&self.state.nodes, self.spec.replica_policy.spread_label.as_deref(), chosen);
-        let open = |node: &NodeName, pool: &PoolName| {
-            let holds = |snapshot: &Snapshot| {
+        let has_source = |node: &NodeName, pool: &PoolName| {
+            self.source.is_none_or(|snapshot| {
                 snapshot.replicas().is_held_in(&Placement { node: node.clone(), pool: pool.clone() })
-            };
-            chosen.iter().all(|other| other.node != *node) && self.source.is_none_or(holds)
+            })
         };
+        let is_free = |node: &NodeName| chosen.iter().all(|other| other.node != *node);
+        let open = |node: &NodeName, pool: &PoolName| is_free(node) && has_source(node, pool);
         let request = Request {
             selector: &selector,
             demand: self.demand,
@@ -418,7 +423,19 @@ impl Search<'_> {
             size: &|_| CopySize::default(),
             displaces_bases: true,
         };
-        request.place(self.state.pools(), open).map_err(|mut no_fit| {
+        let (pools, nodes) = (self.state.pools(), &self.state.nodes);
+        let found = match node {
+            Some(node) => request.place_on(pools, nodes.get(node), open).ok(),
+            None => {
+                let fits = self.fits.get_or_init(|| request.fits(pools, nodes.all().values(), has_source).0);
+                spread.choose(pools, fits.iter().filter(|fit| is_free(&fit.placement.node)))
+            }
+        };
+        if let Some(placement) = found {
+            return Ok(placement);
+        }
+        // A refusal counts the reasons of all pools.
+        request.place(pools, open).map_err(|mut no_fit| {
             if self.source.is_some() {
                 no_fit.not_selected += std::mem::take(&mut no_fit.occupied);
             }

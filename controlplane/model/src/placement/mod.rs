@@ -56,6 +56,21 @@ impl<'a> Spread<'a> {
         !self.taken.contains(&nodes.zone(placement, self.label))
     }
 
+    /// Chooses the pool for one more replica, by the rules of [`Request::place`].
+    pub(crate) fn choose<'f>(
+        &self,
+        pools: Pools<'_>,
+        fits: impl Iterator<Item = &'f Fit>,
+    ) -> Option<Placement> {
+        let rank_of = |fit: &Fit| Rank { in_new_zone: self.is_new(pools.nodes, &fit.placement), ..fit.rank };
+        let ranked: Vec<(Rank, &Fit)> = fits.map(|fit| (rank_of(fit), fit)).collect();
+        let (highest, most) = ranked.iter().map(|(rank, fit)| (*rank, fit.free)).max()?;
+        let best = ranked.into_iter().filter(|(rank, fit)| *rank == highest && is_comparable(fit.free, most));
+        let surplus = |fit: &Fit| self.surplus_peers(pools.data, &fit.placement.node);
+        best.min_by_key(|(_, fit)| (surplus(fit), fit.load, Reverse(fit.free)))
+            .map(|(_, fit)| fit.placement.clone())
+    }
+
     /// Returns the number of new pairs of peers that a replica on `node` would make, of nodes that both have
     /// [`PEERS_WANTED`]. A node with fewer is open to all, or else a new node would get no replicas.
     fn surplus_peers(&self, data: &Data, node: &NodeName) -> usize {
@@ -105,6 +120,7 @@ pub(crate) struct Request<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     offers_service: bool,
+    /// False until [`Spread::choose`] sets it, so that a [`Fit`] holds for every replica of a volume.
     in_new_zone: bool,
     /// True unless a disk of the pool is failing.
     is_trusted: bool,
@@ -116,8 +132,8 @@ struct Rank {
 }
 
 /// Pool that fits.
-struct Fit {
-    placement: Placement,
+pub(crate) struct Fit {
+    pub(crate) placement: Placement,
     rank: Rank,
     free: Bytes,
     /// Number of its replicas. For a single replica, which is its own target, the node's targets are added.
@@ -143,6 +159,17 @@ impl Request<'_> {
         nodes: impl IntoIterator<Item = &'n Node>,
         open: impl Fn(&NodeName, &PoolName) -> bool,
     ) -> Result<Placement, NoFit> {
+        let (fits, refused) = self.fits(pools, nodes, open);
+        self.spread.choose(pools, fits.iter()).ok_or(refused)
+    }
+
+    /// Returns the pools of some nodes that fit, and the reasons why the others do not.
+    pub(crate) fn fits<'n>(
+        &self,
+        pools: Pools<'_>,
+        nodes: impl IntoIterator<Item = &'n Node>,
+        open: impl Fn(&NodeName, &PoolName) -> bool,
+    ) -> (Vec<Fit>, NoFit) {
         let mut refused = NoFit { demand: self.demand, ..NoFit::default() };
         let mut fits = Vec::new();
         for node in nodes {
@@ -172,14 +199,7 @@ impl Request<'_> {
                 }
             }
         }
-        let Some((rank, most)) = fits.iter().map(|fit| (fit.rank, fit.free)).max() else {
-            return Err(refused);
-        };
-        let best = fits.into_iter().filter(|fit| fit.rank == rank && is_comparable(fit.free, most));
-        let surplus = |fit: &Fit| self.spread.surplus_peers(pools.data, &fit.placement.node);
-        best.min_by_key(|fit| (surplus(fit), fit.load, Reverse(fit.free)))
-            .map(|fit| fit.placement)
-            .ok_or(refused)
+        (fits, refused)
     }
 
     /// Ranks a pool that is in service, or counts why it has no room.
@@ -213,7 +233,7 @@ impl Request<'_> {
         } else {
             let rank = Rank {
                 offers_service: self.service.is_offered_by(pools.nodes, &placement.node),
-                in_new_zone: self.spread.is_new(pools.nodes, placement),
+                in_new_zone: false,
                 is_trusted: pools
                     .nodes
                     .get(&placement.node)
