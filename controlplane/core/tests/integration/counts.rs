@@ -12,9 +12,10 @@ use std::time::Duration;
 /// Steps of the world in one second.
 const SECOND: u32 = 100;
 /// Counts that may grow by a fifth at most.
-const BOUNDED: [&str; 4] = ["commands", "entries-sent", "desired-entry-built", "report-entry-compared"];
-/// Counts that grow: a placement looks at every pool, and a change of a node reviews all of its entries.
-const GROWING: [&str; 2] = ["pool-considered", "dataset-reviewed"];
+const BOUNDED: [&str; 5] =
+    ["commands", "entries-sent", "desired-entry-built", "report-entry-compared", "dataset-reviewed"];
+/// Counts that grow: the placement of a volume looks at every pool once.
+const GROWING: [&str; 1] = ["pool-considered"];
 
 type Counts = BTreeMap<&'static str, u64>;
 

@@ -12,6 +12,7 @@ mod figures;
 
 use crate::command::ReportNode;
 use crate::ids::{NodeName, VolumeId};
+use crate::nodes::NodeObserved;
 use crate::state::State;
 use basalt_clock::Instant;
 use figures::{Difference, Figure};
@@ -166,6 +167,12 @@ impl Backlog {
         }
         count
     }
+}
+
+/// Returns true if two reports about a node differ in a fact, in a threshold, or by a large step of a pool's
+/// use.
+pub(crate) fn changes_fact(known: &NodeObserved, seen: &NodeObserved) -> bool {
+    matches!(figures::of_node(Some(known), seen), Difference::Fact)
 }
 
 /// Compares each entry of a node's news with the committed one.

@@ -47,6 +47,7 @@
 mod decision;
 mod evacuation;
 mod locality;
+mod node_watch;
 mod origins;
 mod outage;
 mod rebuilds;
@@ -98,6 +99,7 @@ pub struct Scheduler {
     responsive: BTreeSet<NodeName>,
     reviews: ReviewQueues,
     outages: OutageWatch,
+    nodes: node_watch::NodeWatch,
     /// State carried between reviews, for the volumes and snapshots that wait for something.
     notes: BTreeMap<VolumeId, Notes>,
     /// Timer queue: the time of the next review of each waiting volume or snapshot.
@@ -167,6 +169,7 @@ impl Scheduler {
         for node in state.nodes().keys() {
             scheduler.queue_unlisted(state, node);
             scheduler.outages.note(state, node);
+            scheduler.nodes.note(state, node);
         }
         scheduler
     }
@@ -180,7 +183,9 @@ impl Scheduler {
                         .push_routine(state.volumes().keys().chain(state.snapshots().keys()).copied());
                 }
                 Change::Node(node) => {
-                    self.reviews.push_routine(state.ids_on(node));
+                    if self.nodes.note(state, node) {
+                        self.reviews.push_routine(state.ids_on(node));
+                    }
                     self.queue_unlisted(state, node);
                     self.note_pools(state, node);
                     self.outages.note(state, node);
@@ -196,6 +201,7 @@ impl Scheduler {
                 Change::NodeRemoved(node) => {
                     self.responsive.remove(node);
                     self.lasting_pools.remove(node);
+                    self.nodes.note(state, node);
                     self.outages.note(state, node);
                 }
                 Change::Member(_)
