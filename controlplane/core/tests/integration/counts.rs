@@ -1,12 +1,12 @@
 //! Counts of the leader's work for one change, in a small and a large cluster. Run with `--nocapture` for the
-//! table. All volumes have one replica on the first node, so that only the size differs between two clusters.
+//! table. All replicas are on the first nodes, so that only the size differs between two clusters.
 
 use crate::world::*;
 use basalt_clock::fault::{record_marks, take_marks};
 use basalt_core::*;
-use basalt_desired::{Delta, DesiredNode};
+use basalt_desired::{Delta, DesiredNode, DesiredVolume, MirrorPhase, MirrorReport, SetRequest};
 use basalt_model::*;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Steps of the world in one second.
@@ -21,18 +21,28 @@ type Counts = BTreeMap<&'static str, u64>;
 
 #[test]
 fn the_work_for_a_change_does_not_grow_with_the_nodes() {
-    compare(Rig::new(5, 10), Rig::new(500, 10));
+    compare(Rig::new(5, 10, 1), Rig::new(500, 10, 1));
 }
 
 #[test]
 fn the_work_for_a_change_does_not_grow_with_the_entries_of_a_node() {
-    compare(Rig::new(5, 10), Rig::new(5, 2_000));
+    compare(Rig::new(5, 10, 1), Rig::new(5, 2_000, 1));
+}
+
+#[test]
+fn the_work_for_three_replicas_does_not_grow_with_the_nodes() {
+    compare(Rig::new(5, 10, 3), Rig::new(500, 10, 3));
+}
+
+#[test]
+fn the_work_for_three_replicas_does_not_grow_with_the_entries_of_a_node() {
+    compare(Rig::new(5, 10, 3), Rig::new(5, 500, 3));
 }
 
 #[test]
 fn first_states_are_built_by_a_budget_and_urgent_ones_first() {
     const NODES: u64 = 120;
-    let mut rig = Rig::new(NODES, 0);
+    let mut rig = Rig::new(NODES, 0, 1);
     for number in 0..NODES {
         let mut mutation = create_volume(&format!("v{number}"), 10);
         let Mutation::CreateVolume { spec, .. } = &mut mutation else { panic!() };
@@ -59,7 +69,7 @@ fn first_states_are_built_by_a_budget_and_urgent_ones_first() {
         for (_, session, message) in std::mem::take(&mut world.to_nodes) {
             if let ToNode::Desired { desired, .. } = message {
                 order.push(session.0);
-                world.say(1, session.0, NodeMessage::Report(report(session, &desired)));
+                world.say(1, session.0, NodeMessage::Report(report(session, &desired, 1)));
             }
         }
         assert!(order.len() <= before + 1, "{order:?}");
@@ -76,6 +86,7 @@ fn compare(mut small: Rig, mut large: Rig) {
             few["commands"] > 0 && few["desired-entry-built"] + few["report-entry-compared"] > 0,
             "{change}"
         );
+        assert!(many["pool-considered"] <= large.nodes + 1, "{change}: {many:?}");
         for name in BOUNDED.into_iter().chain(GROWING) {
             let row = format!("{change:10}{name:24}{:6}{:6}", few[name], many[name]);
             println!("{row}");
@@ -89,20 +100,22 @@ fn compare(mut small: Rig, mut large: Rig) {
 }
 
 /// One member, with daemons that take deltas and do everything at once. Node `nN` has the session N.
+/// With several replicas, the daemons report only the entries that have changed.
 struct Rig {
     world: World,
     nodes: u64,
+    replicas: u8,
     desired: BTreeMap<SessionId, DesiredNode>,
     entries_sent: u64,
 }
 
 impl Rig {
-    fn new(nodes: u64, volumes: u64) -> Self {
+    fn new(nodes: u64, volumes: u64, replicas: u8) -> Self {
         let mut world = World::new(92, 1);
         world.configs.get_mut(&1).unwrap().limits = Limits::default();
         world.start_empty(1);
         world.run(Duration::from_millis(200));
-        let mut rig = Self { world, nodes, desired: BTreeMap::new(), entries_sent: 0 };
+        let mut rig = Self { world, nodes, replicas, desired: BTreeMap::new(), entries_sent: 0 };
         (0..nodes).for_each(|number| rig.ask(put_node(&format!("n{number}"))));
         rig.play(SECOND);
         for number in 0..nodes {
@@ -112,13 +125,22 @@ impl Rig {
         }
         rig.play(SECOND);
         for number in 0..volumes {
-            rig.ask(create_volume(&format!("v{number}"), 10));
+            rig.ask(rig.creation(&format!("v{number}")));
             if number % 250 == 249 {
                 rig.play(1);
             }
         }
         rig.play(SECOND);
         rig
+    }
+
+    /// Request for a volume whose target is the first node.
+    fn creation(&self, name: &str) -> Mutation {
+        let mut mutation = create_volume(name, 10);
+        let Mutation::CreateVolume { spec, .. } = &mut mutation else { panic!() };
+        spec.replicas = self.replicas;
+        spec.selector.preferred = (self.replicas > 1).then(|| node_name("n0"));
+        mutation
     }
 
     fn state(&self) -> &State {
@@ -146,7 +168,7 @@ impl Rig {
         let snapshot = SnapshotName::new(format!("s{number}")).unwrap();
         let retention = Some(RunningTime(0));
         let changes = [
-            ("create", create_volume(&new, 10)),
+            ("create", self.creation(&new)),
             ("attach", Mutation::SetAttachments { name: name(&old), uid: uid(&old), change }),
             (
                 "snapshot",
@@ -198,28 +220,76 @@ impl Rig {
                     _ => continue,
                 };
                 self.entries_sent += delta.state.volumes.len() as u64;
+                let changed: BTreeSet<VolumeId> = delta.state.volumes.iter().map(|it| it.id).collect();
                 let desired = delta.apply(self.desired.get(&session)).unwrap();
-                self.world.say(1, session.0, NodeMessage::Report(report(session, &desired)));
+                let mut report = report(session, &desired, self.replicas);
+                if self.replicas > 1 && self.desired.contains_key(&session) {
+                    report.full = false;
+                    report.volumes.retain(|id, _| changed.contains(id));
+                    report.space.retain(|id, _| changed.contains(id));
+                }
+                self.world.say(1, session.0, NodeMessage::Report(report));
                 self.desired.insert(session, desired);
             }
         }
     }
 }
 
-/// Whole report of a daemon that has done everything. The first node has by far the most room.
-fn report(session: SessionId, desired: &DesiredNode) -> Report {
-    let mut report = full_report(if session == SessionId(0) { 1 << 30 } else { 100 });
+/// Whole report of a daemon that has done everything. The first nodes have by far the most room.
+fn report(session: SessionId, desired: &DesiredNode, replicas: u8) -> Report {
+    let mut report = full_report(if session.0 < u64::from(replicas) { 1 << 30 } else { 100 });
     for pool in report.observed.iter_mut().flat_map(|observed| observed.pools.values_mut()) {
         pool.id = Some(PoolId::from_random(session.0.into()));
+        pool.block_size = Some(4096);
         pool.used = Bytes((desired.volumes.len() as u64) << 20);
     }
     report.revision = Revision(desired.revision.index);
     report.volumes = online(desired);
     report.space = desired.volumes.iter().map(|volume| (volume.id, Default::default())).collect();
     for volume in &desired.volumes {
-        report.volumes.get_mut(&volume.id).unwrap().attached_revision =
-            volume.attached.revision.map(Revision);
+        let seen = report.volumes.get_mut(&volume.id).unwrap();
+        seen.attached_revision = volume.attached.revision.map(Revision);
+        seen.replica = replica_report(volume);
+        // A snapshot's copy exists only once the mirror has taken it.
+        let mut local =
+            volume.replication.iter().flat_map(|set| set.replicas.iter().filter(|it| it.id == set.local));
+        if volume.content.is_snapshot() && local.any(|it| it.role == basalt_desired::ReplicaRole::OutOfSync) {
+            seen.health = VolumeHealth::Creating;
+        }
     }
     report.deleted = desired.tombstones.iter().map(|it| (it.volume, it.generation.0)).collect();
     report
+}
+
+/// Report of a replica whose mirror, if it has one, reaches all replicas and takes each snapshot at once.
+fn replica_report(volume: &DesiredVolume) -> Option<basalt_desired::ReplicaReport> {
+    let set = volume.replication.as_ref()?;
+    let mirror = || {
+        let wanted = set.replicas.iter().filter(|it| it.role != basalt_desired::ReplicaRole::OutOfSync);
+        let members: BTreeSet<_> = wanted.map(|it| it.id).collect();
+        let differs = set.replicas.iter().any(|it| it.role.is_member() != members.contains(&it.id));
+        let taken = set.snapshots_to_take.iter().filter(|_| !differs);
+        let snapshots = taken.map(|id| (*id, members.clone())).collect();
+        MirrorReport {
+            epoch: volume.epoch,
+            phase: MirrorPhase::Serving,
+            stored_version: set.set_version,
+            request: differs.then_some(SetRequest { from: set.set_version, members }),
+            rebuilds: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            snapshots,
+            awaited: Default::default(),
+        }
+    };
+    Some(basalt_desired::ReplicaReport {
+        id: set.local,
+        block_size: Some(4096),
+        silent_target: None,
+        stored: None,
+        hosts: BTreeSet::new(),
+        copied_percent: None,
+        mirror: (set.target == Some(set.local)).then(mirror),
+        write_through: false,
+        silent_hosts: Default::default(),
+    })
 }
