@@ -8,6 +8,7 @@ use basalt_ids::{Epoch, VolumeId};
 use crate::check::{PageCheck, Suspects};
 use crate::handover::HandoverPart;
 use crate::hash::{Digest, PageHash};
+use crate::pair::{PairCall, PairGrant};
 use crate::record::MemberRecord;
 use crate::scrub::ScrubCall;
 
@@ -53,6 +54,8 @@ pub enum Call {
     Inherit(u16),
     /// Call about checksums. A copy that has none answers [`CallError::NotReady`].
     Scrub(ScrubCall),
+    /// Call about the lease of a pair; answered by [`Reply::Pair`].
+    Pair(PairCall),
 }
 
 impl Call {
@@ -79,6 +82,8 @@ pub enum Reply {
     Checks(Vec<PageCheck>),
     /// States and hashes of the pages of the range.
     Digest(Digest),
+    /// Lease of a pair.
+    Pair(PairGrant),
 }
 
 impl Reply {

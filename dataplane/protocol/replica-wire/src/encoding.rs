@@ -3,6 +3,7 @@
 //! Decoders never panic. They ignore trailing bytes, so a transport may pad a message.
 
 pub(crate) mod forward;
+mod pair;
 pub(crate) mod renewal;
 mod scrub;
 
@@ -13,6 +14,7 @@ use basalt_ids::{Epoch, ReplicaId, SetVersion, VolumeId};
 use crate::call::{Call, CallError, Raised, Reply, Session};
 use crate::handover::HandoverPart;
 use crate::hash::{Digest, PageHash};
+use crate::pair::{PairCall, PairGrant};
 use crate::record::{MemberRecord, Regions};
 
 /// Longest call or answer in bytes.
@@ -40,6 +42,8 @@ const SNAPSHOT: u8 = 6;
 const HASHES: u8 = 7;
 const HAND_OVER: u8 = 8;
 const INHERIT: u8 = 9;
+const JOIN_PAIR: u8 = 19;
+const RENEW_PAIR: u8 = 20;
 
 const DONE: u8 = 0x41;
 const RAISED: u8 = 0x42;
@@ -49,6 +53,7 @@ const INHERITED: u8 = 0x45;
 const SUSPECTED: u8 = 0x46;
 const CHECKED: u8 = 0x47;
 const DIGESTED: u8 = 0x48;
+const PAIR_GRANTED: u8 = 0x49;
 const SUPERSEDED: u8 = 0x81;
 const NO_SESSION: u8 = 0x82;
 const NOT_READY: u8 = 0x83;
@@ -86,6 +91,8 @@ pub fn encode_call(session: Session, call: &Call) -> Vec<u8> {
         Call::HandOver(part) => begin(HAND_OVER).part(part),
         Call::Inherit(index) => begin(INHERIT).bytes(&index.to_le_bytes()),
         Call::Scrub(call) => Writer::scrub_call(begin, call),
+        Call::Pair(PairCall::Join { pair, ticket }) => begin(JOIN_PAIR).words(&[*pair, *ticket]),
+        Call::Pair(PairCall::Renew { pair, left }) => begin(RENEW_PAIR).words(&[*pair]).tickets(left),
     };
     written.0
 }
@@ -109,6 +116,8 @@ pub fn decode_call(bytes: &[u8]) -> Result<(Session, Call), DecodeError> {
         HASHES => Call::Hashes(reader.range()?),
         HAND_OVER => Call::HandOver(reader.part()?),
         INHERIT => Call::Inherit(u16::from_le_bytes(reader.array()?)),
+        JOIN_PAIR => Call::Pair(PairCall::Join { pair: reader.word()?, ticket: reader.word()? }),
+        RENEW_PAIR => Call::Pair(PairCall::Renew { pair: reader.word()?, left: reader.tickets()? }),
         _ => Call::Scrub(reader.scrub_call(kind)?),
     };
     Ok((session, call))
@@ -120,6 +129,7 @@ pub fn encode_answer(answer: &Result<Reply, CallError>) -> Vec<u8> {
     let begin = Writer::message;
     let written = match answer {
         Ok(Reply::Done) => begin(DONE),
+        Ok(Reply::Pair(PairGrant { run, ended })) => begin(PAIR_GRANTED).words(&[*run]).tickets(ended),
         Ok(Reply::Raised(Raised { record, damaged, intact, restarted, size })) => begin(RAISED)
             .words(&[*size])
             .bytes(&[u8::from(*damaged), u8::from(*intact)])
@@ -164,6 +174,7 @@ pub fn decode_answer(bytes: &[u8]) -> Result<Result<Reply, CallError>, DecodeErr
         SUSPECTED => Ok(Reply::Suspects(reader.suspects()?)),
         CHECKED => Ok(Reply::Checks(reader.checks()?)),
         DIGESTED => Ok(Reply::Digest(Digest { checks: reader.checks()?, hashes: reader.hashes()? })),
+        PAIR_GRANTED => Ok(Reply::Pair(PairGrant { run: reader.word()?, ended: reader.tickets()? })),
         SUPERSEDED => Err(CallError::Superseded(reader.epoch()?)),
         NO_SESSION => Err(CallError::NoSession),
         NOT_READY => Err(CallError::NotReady),

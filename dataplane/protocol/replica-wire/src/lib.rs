@@ -7,6 +7,7 @@ mod encoding;
 mod handover;
 mod hash;
 mod link;
+mod pair;
 mod record;
 mod repair;
 mod scrub;
@@ -22,6 +23,7 @@ pub use encoding::{DecodeError, MESSAGE_BYTES_MAX, decode_answer, decode_call, e
 pub use handover::HandoverPart;
 pub use hash::{Digest, PageHash};
 pub use link::{Dialer, Link, LocalFuture, Responder};
+pub use pair::{PairCall, PairGrant, PairRoute};
 pub use record::{MemberRecord, Regions};
 pub use repair::{PageOutcome, PageSources, repair_pages};
 pub use scrub::{LOST_AFTER, LOST_PAGES_MAX, SCRUB_BYTES_MAX, ScrubCall, Scrubbed, next_mapped};

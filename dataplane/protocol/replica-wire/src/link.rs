@@ -1,6 +1,6 @@
 //! Links from a mirror to a replica, local or remote.
 
-use std::future::Future;
+use std::future::{Future, pending};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use basalt_bdev::BlockDevice;
 use basalt_ids::ReplicaId;
 
 use crate::call::{Call, CallError, Reply, Session};
+use crate::pair::PairRoute;
 
 /// Future that stays on its reactor.
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
@@ -38,6 +39,16 @@ pub trait Link {
     ///
     /// Writes in flight must not share an aligned 4 KiB: a replica with larger blocks uses read-modify-write.
     fn device(&self) -> LocalFuture<Result<Arc<dyn BlockDevice>, CallError>>;
+
+    /// Returns the route by which this link shares a lease with others; `None` if it cannot.
+    fn pair_route(&self) -> Option<PairRoute> {
+        None
+    }
+
+    /// Waits until the connection is lost, after which every call fails.
+    fn lost(&self) -> LocalFuture<()> {
+        Box::pin(pending())
+    }
 
     /// Closes the link on all reactors. Nothing more is sent, and requests to a remote replica fail at once.
     fn close(&self);

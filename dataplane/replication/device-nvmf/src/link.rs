@@ -15,9 +15,9 @@ use basalt_nvme_wire::pdu::Digests;
 use basalt_nvme_wire::{ConnectField, Status};
 use basalt_nvmf_host::{BringupError, HostOptions, HostTransport, QueueError, Route};
 use basalt_nvmf_tcp::host::{Controller, TcpHostOptions, connect_admin};
-use basalt_reactor::Handle;
+use basalt_reactor::{Handle, Signal};
 use basalt_replica_wire::{
-    Call, CallError, Link, LocalFuture, Renewal, Reply, Session, decode_answer, encode_call,
+    Call, CallError, Link, LocalFuture, PairRoute, Renewal, Reply, Session, decode_answer, encode_call,
 };
 
 use crate::association::Association;
@@ -127,6 +127,8 @@ struct Admin {
     /// Largest size that the replica has reported.
     blocks: Cell<BlockCount>,
     slow_calls: Cell<usize>,
+    /// Signal that the controller has failed or was closed.
+    closed: Signal,
 }
 
 impl RemoteLink {
@@ -149,6 +151,7 @@ impl RemoteLink {
             device: OnceCell::new(),
             blocks: Cell::default(),
             slow_calls: Cell::new(0),
+            closed: Signal::default(),
         });
         let followed = Rc::clone(&admin);
         handle.spawn(async move {
@@ -162,6 +165,11 @@ impl RemoteLink {
 impl Link for RemoteLink {
     fn call(&self, call: Call) -> LocalFuture<Result<Reply, CallError>> {
         let Renewal { session, .. } = self.renewal;
+        if matches!(call, Call::Pair(_)) {
+            let (batcher, asked) = (Rc::clone(&self.batcher), self.admin.handle.now());
+            let answer = self.admin.call(encode_call(session, &call), false);
+            return Box::pin(async move { answer.await.inspect(|_| batcher.note_grant(asked)) });
+        }
         if call != Call::Lease || self.admin.controller.over().is_some() {
             let is_slow = !matches!(call, Call::Lease | Call::Release);
             return self.admin.call(encode_call(session, &call), is_slow);
@@ -187,6 +195,16 @@ impl Link for RemoteLink {
             admin.grow(blocks);
             Ok(device as Arc<dyn BlockDevice>)
         })
+    }
+
+    fn pair_route(&self) -> Option<PairRoute> {
+        let options = &self.admin.association.options;
+        Some(PairRoute::Remote { address: options.address, is_encrypted: options.host.tls.is_some() })
+    }
+
+    fn lost(&self) -> LocalFuture<()> {
+        let admin = Rc::clone(&self.admin);
+        Box::pin(async move { admin.closed.until(|| admin.controller.over().is_some()).await })
     }
 
     fn close(&self) {
@@ -234,6 +252,7 @@ impl Admin {
     fn close(&self, cause: impl Display) {
         self.association.end_io(cause);
         self.controller.close();
+        self.closed.notify();
     }
 
     fn failure(&self, cause: impl Display) -> CallError {

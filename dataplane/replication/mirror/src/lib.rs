@@ -60,10 +60,12 @@ mod hot_regions;
 mod integrity;
 mod job;
 mod latency_guard;
+mod lease;
 mod limiter;
 mod mirror;
 #[cfg(all(test, loom))]
 mod models;
+mod pair;
 mod queue;
 mod range_lock;
 mod region_log;

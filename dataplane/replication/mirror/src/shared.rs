@@ -1,6 +1,7 @@
 //! State of one mirror that its coordinator and the queues of all reactors share.
 //!
-//! Requests read atomics only. A queue keeps a copy of the [`View`], and takes its mutex only after a change.
+//! Requests read atomics only, except when the cached expiry of the leases has passed. A queue keeps a copy
+//! of the [`View`], and takes its mutex only after a change.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -15,6 +16,7 @@ use crate::chunk_map::AtomicChunkMap;
 use crate::doubts::Doubts;
 use crate::integrity::Integrity;
 use crate::latency_guard::LatencyGuard;
+use crate::lease::RequiredLeases;
 use crate::range_lock::RangeLock;
 use crate::region_log::{AtomicRegions, Geometry};
 use crate::settings::MirrorSettings;
@@ -115,8 +117,7 @@ pub(crate) struct Shared {
     view: Mutex<View>,
     /// Counter of the changes of the view.
     pub(crate) view_changes: AtomicU64,
-    /// Earliest expiry among the leases of the required replicas, in nanoseconds.
-    pub(crate) lease_end: AtomicU64,
+    pub(crate) leases: RequiredLeases,
     size: AtomicU64,
     region_shift: AtomicU8,
     /// Regions whose dirty mark is durable on all required replicas.
@@ -171,7 +172,7 @@ impl Shared {
             block_size,
             view: Mutex::default(),
             view_changes: AtomicU64::new(0),
-            lease_end: AtomicU64::new(0),
+            leases: RequiredLeases::default(),
             size: AtomicU64::new(geometry.size),
             region_shift: AtomicU8::new(geometry.shift),
             dirty_stored: AtomicRegions::default(),
@@ -211,8 +212,7 @@ impl Shared {
     /// successor can be serving, and any successor will find all that the live replicas have.
     pub(crate) fn has_authority(&self, replica_set: ReplicaSet, now: Instant) -> bool {
         let has_all_required = replica_set.has_all_required() || planted!("mirror-acknowledge-before-commit");
-        has_all_required
-            && (now.as_nanos() < self.lease_end.load(SeqCst) || planted!("mirror-lease-never-expires"))
+        has_all_required && (self.leases.are_valid(now) || planted!("mirror-lease-never-expires"))
     }
 
     pub(crate) fn view(&self) -> MutexGuard<'_, View> {

@@ -18,6 +18,11 @@ impl Lease {
         Self { holder, end: now + Call::LEASE }
     }
 
+    /// Returns this lease with a renewal that was granted at `granted`.
+    pub(crate) fn renewed(self, granted: Instant) -> Self {
+        Self { end: self.end.max(granted + Call::LEASE), ..self }
+    }
+
     /// True if `session` belongs to the holder's mirror, and is not earlier: a late release must not end a
     /// newer lease.
     pub(crate) fn is_held_by(&self, session: Session) -> bool {

@@ -15,6 +15,7 @@ mod lease;
 mod local_link;
 mod local_scrub;
 mod member;
+mod pair;
 mod partial_blocks;
 mod scrub_calls;
 mod snapshot_copy;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_bdev::BlockDevice;
-use basalt_replica_wire::{Call, CallError, Link, LocalFuture, Reply, Responder, Session};
+use basalt_replica_wire::{Call, CallError, Link, LocalFuture, PairRoute, Reply, Responder, Session};
 
 /// Link without a transport. It lives on the reactor of the pool. Closing it does not stop requests to its
 /// device; the next session's fence does.
@@ -38,6 +38,10 @@ impl Link for LocalLink {
 
     fn device(&self) -> LocalFuture<Result<Arc<dyn BlockDevice>, CallError>> {
         Box::pin(ready(self.responder().and_then(|responder| responder.device(self.session))))
+    }
+
+    fn pair_route(&self) -> Option<PairRoute> {
+        Some(PairRoute::Local)
     }
 
     fn close(&self) {

@@ -23,7 +23,8 @@ use basalt_lvol::layout::{BootId, StoredRecord};
 use basalt_lvol::{LogicalVolume, NewSnapshot, PoolClient, PoolHealth, Verifier, VolumeError, VolumeStatus};
 use basalt_reactor::Handle;
 use basalt_replica_wire::{
-    Call, CallError, LocalFuture, MemberRecord, Raised, Reply, Responder, ScrubCall, Session,
+    Call, CallError, LocalFuture, MemberRecord, PairCall, PairGrant, Raised, Reply, Responder, ScrubCall,
+    Session,
 };
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -34,6 +35,7 @@ use crate::device::SessionDevice;
 use crate::handover::Handover;
 use crate::hashes::hashes;
 use crate::lease::Lease;
+use crate::pair::{self, Seat};
 use crate::scrub_calls;
 
 type Answer = Result<Reply, CallError>;
@@ -56,6 +58,8 @@ struct Inner {
     /// Boot id of the pool when it was last checked. A change ends the session.
     boot: Cell<Option<BootId>>,
     lease: Cell<Option<Lease>>,
+    /// Seat of the open session in a pair. `lease` and `heard` lack the pair's renewals until it is given up.
+    seat: RefCell<Option<Seat>>,
     /// Signal to the fence that waits for the lease. Dropping it wakes the fence.
     lease_waiter: RefCell<Option<oneshot::Sender<()>>>,
     /// Time of the latest session's last fence or lease.
@@ -70,7 +74,8 @@ struct Inner {
     /// Highest epoch that the control plane is known to have issued.
     issued: Cell<Epoch>,
     handover: RefCell<Handover>,
-    /// Channel of the open session for hashes. Each lease closes it, so that an idle replica has none.
+    /// Channel of the open session for hashes. Each lease, and each check by a pair, closes it, so that an
+    /// idle replica has none.
     hash_channel: RefCell<Option<AsyncChannel>>,
     /// Verifier of the open session, which is closed in the same way.
     verifier: RefCell<Option<Verifier>>,
@@ -115,6 +120,7 @@ impl Member {
             phase: RefCell::new(Phase::Ended),
             boot: Cell::new(pool.boot_id()),
             lease: Cell::new(lease.filter(|_| !planted!("member-forgets-lease"))),
+            seat: RefCell::default(),
             lease_waiter: RefCell::default(),
             heard: Cell::default(),
             fence: RefCell::default(),
@@ -161,7 +167,9 @@ impl Member {
         self.0.session.get().filter(|session| session.epoch >= epoch)?;
         match *self.0.phase.borrow() {
             Phase::Fencing => Some(self.0.handle.now()),
-            Phase::Open(_) | Phase::Ended | Phase::Closed => self.0.heard.get(),
+            Phase::Open(_) | Phase::Ended | Phase::Closed => {
+                self.0.heard.get().max(self.0.seat.borrow().as_ref().map(Seat::granted))
+            }
         }
     }
 
@@ -193,10 +201,7 @@ impl Member {
 
 impl Responder for Member {
     fn call(&self, session: Session, call: Call) -> LocalFuture<Answer> {
-        self.0.check_boot();
-        if self.0.reads_only() && matches!(self.0.pool.health(), PoolHealth::Online) {
-            self.0.end_session(Phase::Ended);
-        }
+        self.0.check_pool();
         self.0.admit(session, call).unwrap_or_else(|refusal| Box::pin(ready(Err(refusal))))
     }
 
@@ -210,6 +215,13 @@ impl Inner {
         match call {
             Call::RaiseEpoch => return self.raise_epoch(session),
             Call::Lease => self.grant_lease(session)?,
+            Call::Pair(call) => {
+                let grant = match call {
+                    PairCall::Join { pair, ticket } => self.join_pair(session, pair, ticket)?,
+                    PairCall::Renew { pair, left } => pair::renew(&self.handle, pair, &left)?,
+                };
+                return Ok(Box::pin(ready(Ok(Reply::Pair(grant)))));
+            }
             Call::Release => self.release(session),
             Call::Store(record) => {
                 self.check_open(session)?;
@@ -339,13 +351,45 @@ impl Inner {
         let now = self.handle.precise_now();
         self.lease.set(Some(Lease::new(Some(session), now)));
         self.heard.set(Some(now));
+        self.close_channels();
+        Ok(())
+    }
+
+    fn join_pair(self: &Rc<Self>, session: Session, pair: u64, ticket: u64) -> Result<PairGrant, CallError> {
+        self.grant_lease(session)?;
+        let weak = Rc::downgrade(self);
+        let check = move || {
+            let Some(this) = weak.upgrade() else { return };
+            this.check_pool();
+            this.close_channels();
+            if this.check_open(session).is_err() {
+                this.leave_pair();
+            }
+        };
+        let seat = Seat::take(&self.handle, pair, ticket, check).ok_or(CallError::NotReady)?;
+        let grant = PairGrant { run: seat.run(), ended: Vec::new() };
+        self.leave_pair();
+        self.seat.replace(Some(seat));
+        Ok(grant)
+    }
+
+    /// Gives up the seat in a pair. The lease keeps the pair's last renewal, and gets no further one.
+    fn leave_pair(&self) {
+        let Some(granted) = self.seat.take().as_ref().map(Seat::granted) else { return };
+        self.heard.update(|heard| heard.max(Some(granted)));
+        if !planted!("member-pair-grant-not-awaited") {
+            self.lease.update(|lease| lease.map(|lease| lease.renewed(granted)));
+        }
+    }
+
+    fn close_channels(&self) {
         self.hash_channel.take();
         self.verifier.take();
-        Ok(())
     }
 
     fn release(&self, session: Session) {
         if self.lease.get().is_some_and(|lease| lease.is_held_by(session)) {
+            self.leave_pair();
             self.lease.take();
             self.lease_waiter.take();
         }
@@ -417,13 +461,21 @@ impl Inner {
         };
         self.fence.take();
         self.lease_waiter.take();
-        self.hash_channel.take();
-        self.verifier.take();
+        self.leave_pair();
+        self.close_channels();
         // Without a session the volume may be serving hosts directly, and must not be fenced. After a
         // deletion its id may belong to another replica.
         let has_session = !matches!(before, Phase::Ended) || matches!(*self.phase.borrow(), Phase::Fencing);
         if has_session && self.check_volume().is_ok() {
             self.pool.cut_off(self.volume.id());
+        }
+    }
+
+    /// Ends the session if the pool may have lost writes, or is no longer read-only.
+    fn check_pool(&self) {
+        self.check_boot();
+        if self.reads_only() && matches!(self.pool.health(), PoolHealth::Online) {
+            self.end_session(Phase::Ended);
         }
     }
 

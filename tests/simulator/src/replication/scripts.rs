@@ -126,7 +126,10 @@ pub(super) const SCRIPTS: &[Script] = &[
     },
     Script {
         name: "target that does not know its successor",
-        bugs: &["mirror-lease-never-expires", "member-lease-not-awaited"],
+        bugs: &[
+            "mirror-lease-never-expires", "member-lease-not-awaited", "member-pair-grant-not-awaited",
+            "mirror-unanswered-pair-renewal-counts",
+        ],
         steps: &[Quiet, OneOf(&[Isolation, Isolation, ControlCut], Target, 4_500), Act(Move, Standby), Await(Epoch), Await(Serving), Inspect],
     },
     Script {
@@ -134,7 +137,7 @@ pub(super) const SCRIPTS: &[Script] = &[
         bugs: &["link-unanswered-renewal-counts"],
         steps: &[
             Act(Snapshot, Target), Sleep(1_000), Act(Restore, Target), Sleep(2_500), Do(World::gather_targets), Sleep(1_000),
-            Await(Mark("renewals-shared")), Quiet,
+            Await(Mark("pair-shared")), Quiet,
             OneOf(&[Isolation, Isolation, ControlCut], Target, 4_500), Act(Move, Standby), Await(Epoch), Await(Serving), Inspect,
         ],
     },

@@ -1,6 +1,7 @@
 //! Sessions with replicas: opening them, making calls, and renewing their leases.
 
 use std::cell::Cell;
+use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
@@ -14,13 +15,11 @@ use tracing::{debug, info, warn};
 
 use super::{Coordinator, STOP_STEP, unless};
 use crate::doubts::Doubts;
+use crate::lease::{Lease, next_renewal};
+use crate::pair::{LATE_AFTER, Seat};
 use crate::settings::DEADLINE_TICKS;
 use crate::shared::{EndReason, Peer};
 
-/// Interval between requests for a lease.
-const RENEWAL: Duration = Duration::from_millis(500);
-/// Part of a lease that the mirror does not use. It covers clocks whose rates differ by a tenth.
-const DRIFT_MARGIN: Duration = Duration::from_millis(150);
 /// Time after which a failed session is worth a warning. Nodes get their desired states independently, so a
 /// replica that is deleted may close its link before the mirror learns of that.
 const QUIET_FOR: Duration = Duration::from_secs(5);
@@ -36,7 +35,7 @@ pub(super) struct OpenSession {
     pub(super) relay_began: Cell<Option<Instant>>,
     session: Session,
     link: OwnedLink,
-    lease_end: Cell<Instant>,
+    lease: Arc<Lease>,
 }
 
 /// Link that is closed when dropped.
@@ -131,7 +130,7 @@ impl Coordinator {
         answers.into_iter().map(Result::ok).collect()
     }
 
-    /// Publishes the earliest expiry among the leases of the required replicas.
+    /// Publishes the leases of the required replicas.
     pub(super) fn publish_lease(&self) {
         let state = self.state.borrow();
         // A failed replica must not drop out of the minimum and so extend the lease: a queue may have read
@@ -139,8 +138,8 @@ impl Coordinator {
         let sessions = state.required.keys().map(|id| state.sessions.get(id));
         let sessions =
             sessions.filter(|session| session.is_some() || !planted!("mirror-acknowledge-before-commit"));
-        let ends = sessions.map(|session| session.map_or(Instant::ORIGIN, |session| session.lease_end.get()));
-        let former = self.shared.lease_end.swap(ends.min().map_or(0, Instant::as_nanos), SeqCst);
+        let leases = sessions.map(|session| session.map(|session| Arc::clone(&session.lease)));
+        let former = self.shared.leases.replace(leases.map(Option::unwrap_or_default).collect());
         self.shared.wake_jobs.notify();
         if former <= self.handle.now().as_nanos() {
             self.shared.wake_tasks.notify();
@@ -244,7 +243,7 @@ impl Coordinator {
             relay_began: Cell::new(None),
             session,
             link,
-            lease_end: Cell::new(Instant::ORIGIN),
+            lease: Arc::default(),
         })
     }
 
@@ -255,7 +254,16 @@ impl Coordinator {
         call: Call,
         is_due: impl Fn() -> bool,
     ) -> Result<Reply, CallError> {
-        let limit = self.shared.settings.deadline;
+        self.call_within(session, call, self.shared.settings.deadline, is_due).await
+    }
+
+    async fn call_within(
+        &self,
+        session: &OpenSession,
+        call: Call,
+        limit: Duration,
+        is_due: impl Fn() -> bool,
+    ) -> Result<Reply, CallError> {
         let answer = async { self.within(session.replica, limit, is_due, session.link.0.call(call)).await };
         let answer = unless(self.until(|_| !session.is_live()), answer).await.ok_or(CallError::NoSession)?;
         if let Err(error @ (CallError::Superseded(_) | CallError::NoSession | CallError::Unreachable(_))) =
@@ -285,18 +293,8 @@ impl Coordinator {
     async fn hold_lease(self: Rc<Self>, session: Rc<OpenSession>) {
         let replica = session.replica;
         let renew = async {
-            loop {
-                let sent = self.handle.now();
-                if let Err(error) = self.call(&session, Call::Lease, || true).await {
-                    return self.shared.fail(&session.peer, error.to_string());
-                }
-                session.lease_end.set(sent + Call::LEASE - DRIFT_MARGIN);
-                self.publish_lease();
-                // The renewals of all volumes are aligned to the same instants, so that an idle node rarely
-                // wakes.
-                let phase = u128::from(sent.as_nanos()) % RENEWAL.as_nanos();
-                self.handle.sleep_until(sent + RENEWAL - Duration::from_nanos_u128(phase)).await;
-            }
+            let Err(error) = self.renew_lease(&session).await;
+            self.shared.fail(&session.peer, error.to_string());
         };
         unless(self.until(|_| !session.is_live() || self.shared.has_ended()), renew).await;
         if let Some(EndReason::Failed(reason)) = session.peer.end_reason.get() {
@@ -313,6 +311,50 @@ impl Coordinator {
             let reason = reason.clone();
             drop(session);
             self.warn_if_missed(replica, &reason).await;
+        }
+    }
+
+    /// Renews the lease of a session until that fails. It rests while a [pair](crate::pair) does that.
+    async fn renew_lease(&self, session: &OpenSession) -> Result<Infallible, CallError> {
+        let (link, limit) = (&session.link.0, self.shared.settings.deadline);
+        let mut seat: Option<Seat> = None;
+        let (mut knows_pairs, mut is_prompt) = (true, false);
+        loop {
+            let mut waited = Duration::ZERO;
+            if let Some(held) = seat.take_if(|seat| seat.is_renewed()) {
+                is_prompt = false;
+                if unless(link.lost(), self.until(|_| !held.is_renewed())).await.is_some() {
+                    waited = held.waited();
+                    seat = Some(held);
+                } else {
+                    // A successor's fence may have cut the link. The mirror gets time to learn of the move.
+                    drop(held);
+                    self.handle.sleep_until(next_renewal(self.handle.now())).await;
+                }
+            }
+            seat.take_if(|seat| !seat.is_held());
+            // Each `Join` is a call of its own, so a slow node gets none.
+            let joins = knows_pairs && is_prompt && seat.is_none();
+            let joining =
+                if joins { Seat::reserve(&self.handle, link, &session.lease, &self.shared) } else { None };
+            let (sent, call) = (self.handle.now(), joining.as_ref().map_or(Call::Lease, Seat::join_call));
+            let answer = self.call_within(session, call, limit.saturating_sub(waited), || true).await;
+            match (joining, answer) {
+                (Some(joined), Ok(Reply::Pair(grant))) => {
+                    joined.confirm(grant.run);
+                    seat = Some(joined);
+                }
+                (Some(_), refusal @ (Ok(_) | Err(CallError::NotReady | CallError::Failed(_)))) => {
+                    (knows_pairs, is_prompt) = (refusal == Err(CallError::NotReady), false);
+                    continue;
+                }
+                (None, Ok(_)) => {}
+                (_, Err(error)) => return Err(error),
+            }
+            is_prompt = self.handle.now().since(sent) < LATE_AFTER;
+            session.lease.renew(sent);
+            self.publish_lease();
+            self.handle.sleep_until(next_renewal(sent)).await;
         }
     }
 

@@ -141,6 +141,7 @@ impl State {
             (_, last) if last != Some(session) => return Err(CallError::NoSession),
             (Call::Lease, _) => self.leased = true,
             (Call::Release, _) => self.leased = false,
+            (Call::Pair(_), _) => return Err(CallError::NotReady),
             (Call::Inherit(index), _) => {
                 return Ok(self
                     .handover

@@ -3,6 +3,7 @@
 
 mod blocks;
 mod checksums;
+mod pairs;
 mod records;
 mod repair;
 mod sessions;
