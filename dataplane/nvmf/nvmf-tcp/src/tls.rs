@@ -34,7 +34,16 @@ pub(crate) fn connect(
     const TOO_LONG: &str = "the two NQNs are too long for a TLS identity of version 0: use version 1";
     let Some(keys) = &host.tls else { return Ok(TlsWire::plain(socket)) };
     let psk = keys.offered(&host.host, &host.subsystem).ok_or(QueueError::Socket(TOO_LONG))?;
-    Ok(TlsWire::client(socket, handle, for_wire(psk)))
+    let wire = TlsWire::client(socket, handle, for_wire(psk));
+    share(&wire, wire.inner());
+    Ok(wire)
+}
+
+/// Gives a wire the pair secrets of its socket's connection, if that is shared.
+pub(crate) fn share<W: Wire>(wire: &TlsWire<W>, socket: &AnySocket) {
+    if let Some(pair) = socket.attachment() {
+        wire.share(pair);
+    }
 }
 
 /// True if healthy links fail like this. Nodes get their desired states independently, so a mirror may dial

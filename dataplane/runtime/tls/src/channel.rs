@@ -8,8 +8,9 @@ use basalt_stream::Wire;
 use openssl::error::ErrorStack;
 use openssl::ssl::SslStream;
 
-use crate::cipher::{DATA_RECORD, RecordCipher};
+use crate::cipher::{DATA_RECORD, RecordCipher, Secret};
 use crate::handshake::HANDSHAKE_RECORD;
+use crate::pair::PairSecret;
 use crate::reader::{ALERT_RECORD, CLOSE_NOTIFY, KEY_UPDATE, RECORD_BYTES, RecordReader, Targets};
 use crate::{Psk, TlsError, library};
 
@@ -43,6 +44,16 @@ impl Buffers {
 
     pub(crate) fn input(&self) -> &[u8] {
         &self.incoming[self.read..self.filled]
+    }
+
+    /// Drops the first `bytes` of the input.
+    pub(crate) fn consume(&mut self, bytes: usize) {
+        self.read += bytes;
+    }
+
+    /// Appends to the output.
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
+        self.outgoing.extend_from_slice(bytes);
     }
 
     pub(crate) fn has_output(&self) -> bool {
@@ -93,7 +104,7 @@ impl Read for Buffers {
 
 impl Write for Buffers {
     fn write(&mut self, source: &[u8]) -> io::Result<usize> {
-        self.outgoing.extend_from_slice(source);
+        self.push(source);
         Ok(source.len())
     }
 
@@ -130,19 +141,37 @@ pub(crate) struct Channel {
     record_bytes: usize,
     /// Records of the output after which the next batch begins with a `KeyUpdate`.
     pub(crate) records_per_key: u64,
+    /// Pair secret of its handshake, until the wire takes it.
+    pub(crate) exported: Option<PairSecret>,
 }
 
 impl Channel {
     /// Takes over from a handshake that has just ended, and frees OpenSSL's state. `None` if OpenSSL fails.
     pub(crate) fn new(mut stream: SslStream<Buffers>, psk: &Psk) -> Option<Self> {
-        let Buffers { incoming, read, filled, outgoing, sent, .. } = std::mem::take(stream.get_mut());
-        let [own, peers] = library::traffic_secrets(stream.ssl())?.map(RecordCipher::new);
+        let buffers = std::mem::take(stream.get_mut());
+        let ssl = stream.ssl();
         Some(Self {
+            record_bytes: library::fragment_bytes(ssl).unwrap_or(RECORD_BYTES),
+            exported: PairSecret::export(ssl),
+            ..Self::with_secrets(buffers, library::traffic_secrets(ssl)?, psk, !ssl.is_server()).ok()?
+        })
+    }
+
+    /// Begins with the secrets with which this end sends and receives.
+    pub(crate) fn with_secrets(
+        buffers: Buffers,
+        [own, peers]: [Secret; 2],
+        psk: &Psk,
+        is_client: bool,
+    ) -> Result<Self, ErrorStack> {
+        let Buffers { incoming, read, filled, outgoing, sent, .. } = buffers;
+        Ok(Self {
             buffers: Buffers { outgoing, sent, ..Buffers::holding(&incoming[read..filled]) },
-            reader: RecordReader::new(peers.ok()?, !stream.ssl().is_server()),
-            writer: Some(own.ok()?),
-            record_bytes: library::fragment_bytes(stream.ssl()).unwrap_or(RECORD_BYTES),
+            reader: RecordReader::new(RecordCipher::new(peers)?, is_client),
+            writer: Some(RecordCipher::new(own)?),
+            record_bytes: RECORD_BYTES,
             records_per_key: if psk.allows_key_update { RECORDS_PER_KEY } else { u64::MAX },
+            exported: None,
         })
     }
 

@@ -1,9 +1,11 @@
-//! Steps of a handshake. Each may compute a key exchange, so a helper thread runs it.
+//! Steps of a handshake. A helper thread runs those of TLS, because each may compute a key exchange.
 
 use openssl::ssl::{ErrorCode, Ssl, SslStream};
 
 use crate::channel::{Buffers, Channel};
 use crate::cipher::HEADER_BYTES;
+use crate::pair::PROTOCOLS;
+use crate::short::Short;
 use crate::{Failure, KeyLookup, Psk, TlsError, library};
 
 /// Steps of one handshake; one that needs more fails. A retried hello takes five.
@@ -22,12 +24,14 @@ pub(crate) struct Handshake {
 }
 
 enum Stage {
-    /// A client has yet to make its hello.
-    Offer(Psk, Buffers),
+    /// A client has yet to make its hello. True if it asks for a pair secret.
+    Offer(Psk, Buffers, bool),
     /// A server awaits the whole hello, of which it has looked at this many bytes.
     Hello(KeyLookup, Buffers, usize),
     /// The key is chosen.
     Exchange(Psk, SslStream<Buffers>),
+    /// The handshake is not that of TLS, and has no key exchange.
+    Short(Short, Buffers),
 }
 
 /// Result of a step.
@@ -39,17 +43,25 @@ pub(crate) enum Step {
 }
 
 impl Handshake {
-    pub(crate) fn client(psk: Psk) -> Self {
-        Self { stage: Stage::Offer(psk, Buffers::default()), steps: 0 }
+    pub(crate) fn client(psk: Psk, offers_pair: bool) -> Self {
+        Self { stage: Stage::Offer(psk, Buffers::default(), offers_pair), steps: 0 }
+    }
+
+    pub(crate) fn short(short: Short, buffers: Buffers) -> Self {
+        Self { stage: Stage::Short(short, buffers), steps: 0 }
     }
 
     pub(crate) fn server(lookup: KeyLookup, input: &[u8]) -> Self {
         Self { stage: Stage::Hello(lookup, Buffers::holding(input), 0), steps: 0 }
     }
 
+    pub(crate) fn is_short(&self) -> bool {
+        matches!(self.stage, Stage::Short(..))
+    }
+
     pub(crate) fn buffers(&mut self) -> &mut Buffers {
         match &mut self.stage {
-            Stage::Offer(_, buffers) | Stage::Hello(_, buffers, _) => buffers,
+            Stage::Offer(_, buffers, _) | Stage::Hello(_, buffers, _) | Stage::Short(_, buffers) => buffers,
             Stage::Exchange(_, stream) => stream.get_mut(),
         }
     }
@@ -62,13 +74,15 @@ impl Handshake {
                 buffers.input().len() > HELLO_BYTES_MAX || whole_records(buffers.input()) > *seen
             }
             Stage::Exchange(_, stream) => whole_records(stream.get_ref().input()) > 0,
+            Stage::Short(short, buffers) => short.is_due(buffers.input()),
         }
     }
 
     pub(crate) fn failure(&self, error: TlsError) -> Failure {
         match &self.stage {
-            Stage::Offer(psk, _) | Stage::Exchange(psk, _) => failure(error, &psk.identity),
+            Stage::Offer(psk, ..) | Stage::Exchange(psk, _) => failure(error, &psk.identity),
             Stage::Hello(..) => failure(error, &[]),
+            Stage::Short(short, _) => failure(error, short.identity()),
         }
     }
 
@@ -78,11 +92,12 @@ impl Handshake {
             return Step::Failed(self.failure(TlsError::Protocol), Buffers::default());
         }
         let step = match self.stage {
-            Stage::Offer(psk, _) => {
-                open(library::client(&psk), &[]).map(|stream| exchange(psk, stream, steps))
+            Stage::Offer(psk, _, offers_pair) => {
+                open(client(&psk, offers_pair), &[]).map(|stream| exchange(psk, stream, steps))
             }
             Stage::Hello(lookup, buffers, _) => choose(lookup, buffers, steps),
             Stage::Exchange(psk, stream) => Ok(exchange(psk, stream, steps)),
+            Stage::Short(short, buffers) => Ok(short.step(buffers)),
         };
         step.unwrap_or_else(|error| Step::Failed(failure(error, &[]), Buffers::default()))
     }
@@ -143,11 +158,19 @@ fn exchange(psk: Psk, mut stream: SslStream<Buffers>, steps: u32) -> Step {
     Step::Failed(failure(error, &psk.identity), std::mem::take(stream.get_mut()))
 }
 
+fn client(psk: &Psk, offers_pair: bool) -> Result<Ssl, TlsError> {
+    let mut ssl = library::client(psk)?;
+    if offers_pair {
+        ssl.set_alpn_protos(PROTOCOLS).map_err(|_| TlsError::Library)?;
+    }
+    Ok(ssl)
+}
+
 fn open(ssl: Result<Ssl, TlsError>, input: &[u8]) -> Result<SslStream<Buffers>, TlsError> {
     SslStream::new(ssl?, Buffers::holding(input)).map_err(|_| TlsError::Library)
 }
 
-fn failure(error: TlsError, identity: &[u8]) -> Failure {
+pub(crate) fn failure(error: TlsError, identity: &[u8]) -> Failure {
     Failure { error, identity: identity.to_vec() }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! OpenSSL makes the handshakes on the reactor's helper threads, and never sees a socket. The crate frames
 //! the later records itself, on the reactor. It knows neither NVMe nor certificates, and has no clock: the
-//! owner of a connection bounds the time of its handshake.
+//! owner of a connection bounds the time of its handshake. The streams of a shared connection need only one
+//! such handshake among them: see [`PairSecrets`].
 //!
 //! docs/internals/tls.md has the design. Begin reading at [`TlsWire`].
 
@@ -10,7 +11,9 @@ mod channel;
 mod cipher;
 mod handshake;
 mod library;
+mod pair;
 mod reader;
+mod short;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -20,6 +23,7 @@ use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
+pub use pair::PairSecrets;
 pub use wire::TlsWire;
 
 /// Pre-shared key. `Debug` shows nothing of it.
@@ -33,7 +37,7 @@ pub struct Psk {
     pub allows_key_update: bool,
 }
 
-/// Function that returns the keys which an identity may stand for. A helper thread calls it.
+/// Function that returns the keys which an identity may stand for. A helper thread or the reactor calls it.
 pub type KeyLookup = Arc<dyn Fn(&[u8]) -> Vec<Psk> + Send + Sync>;
 
 /// Reason why TLS ended a connection.
@@ -43,6 +47,8 @@ pub enum TlsError {
     UnknownIdentity,
     /// The client has not proved a key of its identity.
     WrongKey,
+    /// The server does not know the pair secret that a short handshake names.
+    UnknownPair,
     /// The server has sent an alert, or has not proved the key.
     Refused,
     /// The peer does not speak TLS 1.3 with a pre-shared key and a key exchange.
@@ -65,6 +71,7 @@ impl TlsError {
         match self {
             Self::UnknownIdentity => "there is no TLS key for that identity: check both names and the key",
             Self::WrongKey => "the TLS key is wrong, or no suite or group is common: compare the keys",
+            Self::UnknownPair => "the ends of the shared connection have different secrets: try again",
             Self::Refused => "the TLS handshake was refused: both ends need the same key for these names",
             Self::Protocol => "the peer does not speak TLS 1.3 with a pre-shared key: give both ends a key",
             Self::Ended => "the peer ended the connection within the TLS handshake: read its log",

@@ -9,12 +9,13 @@ use foreign_types::{ForeignType, ForeignTypeRef};
 use openssl::error::ErrorStack;
 use openssl::ex_data::Index;
 use openssl::ssl::{
-    Ssl, SslContext, SslMethod, SslOptions, SslRef, SslSession, SslSessionCacheMode, SslVerifyMode,
-    SslVersion,
+    AlpnError, Ssl, SslContext, SslMethod, SslOptions, SslRef, SslSession, SslSessionCacheMode,
+    SslVerifyMode, SslVersion, select_next_proto,
 };
 use openssl_sys::{EVP_MD, SSL, SSL_CIPHER, SSL_CTX, SSL_SESSION, TLS1_3_VERSION};
 
 use crate::cipher::Secret;
+use crate::pair::PROTOCOLS;
 use crate::{Psk, TlsError};
 
 /// Identities of one `ClientHello` that are considered; later ones are ignored.
@@ -120,6 +121,8 @@ fn library() -> Result<Library, ErrorStack> {
     context.set_options(SslOptions::NO_TICKET);
     context.set_session_cache_mode(SslSessionCacheMode::OFF);
     context.set_keylog_callback(note_secret);
+    context
+        .set_alpn_select_callback(|_, offered| select_next_proto(PROTOCOLS, offered).ok_or(AlpnError::NOACK));
     // SAFETY: the context is alive, and the callbacks have the types of ssl.h.
     unsafe {
         SSL_CTX_set_psk_find_session_callback(context.as_ptr(), find);

@@ -1,11 +1,13 @@
-//! Our records against OpenSSL's own.
+//! Our records against OpenSSL's own, and short handshakes.
 #![allow(unsafe_code, reason = "calls of a C library")]
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ffi::c_int;
 use std::io::{IoSliceMut, Read, Write};
+use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Waker;
 
 use basalt_dma::Segment;
 use basalt_reactor::{Received, Sent, SocketError};
@@ -17,7 +19,9 @@ use openssl_sys::SSL;
 use crate::channel::{Buffers, Channel, RECORDS_PER_KEY};
 use crate::cipher::RecordCipher;
 use crate::handshake::{Handshake, Step};
-use crate::{KeyLookup, Psk, library};
+use crate::pair::{Choice, PairSecret};
+use crate::short::Short;
+use crate::{KeyLookup, PairSecrets, Psk, TlsError, library};
 
 unsafe extern "C" {
     fn SSL_key_update(ssl: *mut SSL, is_requested: c_int) -> c_int;
@@ -225,4 +229,164 @@ fn records_that_are_replayed_or_break_the_protocol_end_the_connection() {
         pair.pipe.0.borrow_mut().extend(bytes.repeat(times));
         assert_eq!(pair.receive([0, 5]), (b"twice".repeat(times - 1), None), "{index}");
     }
+}
+
+fn knowing(psk: Psk) -> KeyLookup {
+    Arc::new(move |identity: &[u8]| if identity == psk.identity { vec![psk.clone()] } else { Vec::new() })
+}
+
+/// Gives an end its peer's bytes. Returns its step, and the bytes that it sends.
+fn turn(step: Step, input: &[u8]) -> (Step, Vec<u8>) {
+    let Step::Continue(mut end) = step else { return (step, Vec::new()) };
+    *end.buffers() = Buffers::holding(input);
+    let mut step = if end.is_due() { end.step() } else { Step::Continue(end) };
+    let pipe = Pipe(RefCell::default(), usize::MAX);
+    let buffers = match &mut step {
+        Step::Continue(end) => end.buffers(),
+        Step::Done(_, channel) => &mut channel.buffers,
+        Step::Failed(_, alert) => alert,
+    };
+    buffers.drain(&pipe).unwrap();
+    (step, Vec::from(pipe.0.take()))
+}
+
+/// Runs a handshake, whose three messages pass `relay`. Returns the last steps of client and server.
+fn shake([client, server]: [Handshake; 2], mut relay: impl FnMut(usize, Vec<u8>) -> Vec<u8>) -> [Step; 2] {
+    let (client, hello) = turn(Step::Continue(client), &[]);
+    let (server, answer) = turn(Step::Continue(server), &relay(0, hello));
+    let (client, proof) = turn(client, &relay(1, answer));
+    [client, turn(server, &relay(2, proof)).0]
+}
+
+/// Pair secrets of the client and the server of a TLS handshake.
+fn exported(offers_pair: bool) -> [Option<PairSecret>; 2] {
+    let ends = [Handshake::client(key(32), offers_pair), Handshake::server(knowing(key(32)), &[])];
+    shake(ends, |_, bytes| bytes).map(|step| {
+        let Step::Done(_, mut channel) = step else { panic!("the handshake has not ended") };
+        channel.exported.take()
+    })
+}
+
+fn short_ends(psk: Psk, [clients, servers]: [Option<PairSecret>; 2]) -> [Handshake; 2] {
+    [Short::Offer(psk, clients.unwrap()), Short::Hello(knowing(key(32)), vec![servers.unwrap()])]
+        .map(|end| Handshake::short(end, Buffers::default()))
+}
+
+fn errors(steps: [Step; 2]) -> [Option<TlsError>; 2] {
+    steps.map(|step| if let Step::Failed(failure, _) = step { Some(failure.error) } else { None })
+}
+
+#[test]
+fn short_handshakes_give_each_stream_and_direction_its_own_key() {
+    assert!(exported(false).iter().all(Option::is_none), "a client of 0.3.0 makes no offer");
+    let (pair, mut records) = (exported(true), BTreeSet::new());
+    for _ in 0..2 {
+        let [Step::Done(_, client), Step::Done(_, server)] =
+            shake(short_ends(key(32), pair.clone()), |_, bytes| bytes)
+        else {
+            panic!("the handshake has not ended")
+        };
+        let (mut ends, pipe) = ([client, server], Pipe(RefCell::default(), usize::MAX));
+        for from in 0..2 {
+            let mut memory = [0; 4];
+            assert_eq!(ends[from].send(&pipe, &[Segment::new(b"data")]).ok(), Some(Sent::Bytes(4)));
+            assert!(records.insert(pipe.0.borrow().clone()));
+            assert!(ends[1 - from].receive(&pipe, &mut [IoSliceMut::new(&mut memory)]).is_ok());
+            assert_eq!(&memory, b"data");
+        }
+    }
+}
+
+#[test]
+fn short_handshakes_need_the_streams_own_key() {
+    let wrong = Psk { secret: vec![8; 32].into(), ..key(32) };
+    let unknown = Psk { identity: b"other".to_vec(), ..key(32) };
+    let long = Psk { identity: vec![1; 1025], ..key(32) };
+    for (psk, error) in
+        [(wrong, TlsError::WrongKey), (unknown, TlsError::UnknownIdentity), (long, TlsError::Protocol)]
+    {
+        let steps = shake(short_ends(psk, exported(true)), |_, bytes| bytes);
+        assert_eq!(errors(steps), [Some(TlsError::Refused), Some(error)]);
+    }
+}
+
+#[test]
+fn short_handshakes_refuse_replayed_and_changed_messages() {
+    let (pair, mut recorded) = (exported(true), Vec::new());
+    let ends = || short_ends(key(32), pair.clone());
+    shake(ends(), |_, bytes| {
+        recorded.push(bytes.clone());
+        bytes
+    });
+    let replayed = shake(ends(), |index, _| recorded[index].clone());
+    assert_eq!(errors(replayed), [Some(TlsError::Refused), Some(TlsError::WrongKey)]);
+    for (message, original) in recorded.iter().enumerate() {
+        for at in 0..original.len() {
+            let [client, server] = shake(ends(), |index, mut bytes| {
+                if index == message {
+                    bytes[at] ^= 1;
+                }
+                bytes
+            });
+            assert!(!matches!(server, Step::Done(..)), "{message}: {at}");
+            assert_eq!(matches!(client, Step::Done(..)), message == 2, "{message}: {at}");
+        }
+    }
+}
+
+/// The man in the middle has the key of the first stream, and so makes a TLS handshake with each end.
+#[test]
+fn short_handshakes_do_not_pass_a_man_in_the_middle() {
+    let ([clients, _], [_, servers]) = (exported(true), exported(true));
+    let steps = shake(short_ends(key(32), [clients.clone(), servers.clone()]), |_, bytes| bytes);
+    assert_eq!(errors(steps), [Some(TlsError::UnknownPair); 2]);
+    // Even equal names do not help.
+    let renamed = [servers.as_ref().unwrap().name(), clients.as_ref().unwrap().secret()].concat();
+    let steps = shake(short_ends(key(32), [Some(PairSecret(renamed.into())), servers]), |_, bytes| bytes);
+    assert_eq!(errors(steps), [Some(TlsError::Refused), Some(TlsError::WrongKey)]);
+}
+
+#[test]
+fn streams_wait_for_one_handshake_at_most_and_for_none_if_the_server_declines() {
+    let pair = Rc::new(PairSecrets::default());
+    let choose = |leads| pair.choose(leads, Waker::noop());
+    let Choice::Full(Some(failed)) = choose(0) else { panic!("the first stream leads") };
+    assert!(matches!(choose(0), Choice::Wait));
+    drop(failed);
+    let Choice::Full(Some(_lead)) = choose(1) else { panic!("a new stream leads") };
+    assert!(matches!([choose(0), choose(1)], [Choice::Full(None), Choice::Wait]));
+    pair.keep(None);
+    assert!(matches!(choose(1), Choice::Full(None)));
+    let [secret, _] = exported(true);
+    pair.keep(secret);
+    assert!(matches!(choose(1), Choice::Short(_)));
+}
+
+/// Golden values, computed from the formulas of docs/internals/pair-secrets.md by another program.
+#[test]
+fn short_handshakes_have_the_documented_bytes() {
+    let [hellos_proof, servers_proof, clients_proof, clients_secret] = [
+        "08c40d55889758a1c855f675cfdce4373e1fe933e5c198c3d48ea8d079db822d",
+        "9561c51808097ad5072ece2aa70b67e3c0a35a39a45691f5c255e35efd7ad977",
+        "07cfa22b08aa73bcce9688e198d92cfa95df7bd92fbdec751dce113781dfc5b0",
+        "60b167efce0a178c053814a6947d1cd630e59aa2db14d19637ec659c170059e4",
+    ]
+    .map(|digits| {
+        (0..32).map(|at| u8::from_str_radix(&digits[2 * at..][..2], 16).unwrap()).collect::<Vec<u8>>()
+    });
+    let pair = PairSecret(vec![1; 48].into());
+    let hello = [&[0xb5_u8, 0, 4][..], &[1; 16][..], &[2; 32][..], &b"name"[..]].concat();
+    let begin = |end| Step::Continue(Handshake::short(end, Buffers::default()));
+    let server = begin(Short::Hello(knowing(key(32)), vec![pair.clone()]));
+    let (_, answer) = turn(server, &[&hello[..], &hellos_proof[..]].concat());
+    assert_eq!((answer[0], answer.len()), (0xb5, 65));
+    let answer = [&[0xb5_u8][..], &[3; 32][..], &servers_proof[..]].concat();
+    let (Step::Done(_, mut client), proof) = turn(begin(Short::Answer(key(32), pair, hello)), &answer) else {
+        panic!("the answer was refused")
+    };
+    assert_eq!(proof, clients_proof);
+    let (pipe, data, mut record) = (Pipe(RefCell::default(), usize::MAX), Segment::new(b"data"), Vec::new());
+    RecordCipher::new(clients_secret.into()).unwrap().seal(23, 4, [data], &mut record).unwrap();
+    assert_eq!(client.send(&pipe, &[data]).ok(), Some(Sent::Bytes(4)));
+    assert_eq!(Vec::from(pipe.0.take()), record);
 }

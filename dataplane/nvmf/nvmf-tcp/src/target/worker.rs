@@ -454,8 +454,11 @@ impl Worker {
         };
         let waker = Waker::from(Arc::new(waker));
         let wire = tls::accept(socket, &self.handle, &self.target, &waker);
-        if matches!(wire.inner(), TargetSocket::Kernel(socket) if socket.is_peer_known()) {
-            wire.note_known_peer();
+        if let TargetSocket::Kernel(socket) = wire.inner() {
+            tls::share(&wire, socket);
+            if socket.is_peer_known() {
+                wire.note_known_peer();
+            }
         }
         let queue = queue.woken_by(waker).only_for_links(permit.is_candidate());
         let connection = Connection::new(wire, index.key(), queue, quota, self.handle.now(), &self.options);

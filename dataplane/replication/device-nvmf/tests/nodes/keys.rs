@@ -13,7 +13,7 @@ use basalt_nvmf_target::{
 };
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
 use basalt_reactor::real::RealDriver;
-use basalt_reactor::{Handle, Reactor, ReactorOptions, Task};
+use basalt_reactor::{Handle, Lane, Reactor, ReactorOptions, Task};
 use basalt_replica_wire::{Call, CallError, Link, Reply, Session, decode_call, encode_answer};
 
 use crate::scene::{SECOND, address, config, play, ram};
@@ -107,6 +107,35 @@ fn a_silent_node_holds_up_only_its_own_links_and_they_do_not_count_as_queued() {
         scene.world.heal_all();
         export(&scene.targets[1], &replica(0, address(1)), device);
         drop(scene.within(100, begin(0, 1)).await.unwrap());
+    });
+}
+
+/// Only a TLS handshake has a key exchange, and only its steps run on helper threads.
+#[test]
+fn links_make_one_key_exchange_for_each_connection() {
+    play(async |scene| {
+        let (handle, device) = (&scene.handle, ram());
+        let jobs =
+            |node| scene.world.offloaded(node, Lane::Known) + scene.world.offloaded(node, Lane::Strangers);
+        let (mut links, mut counts) = (Vec::new(), Vec::new());
+        for numbers in [0..12, 12..24, 24..36] {
+            let opening = numbers.map(|number| {
+                export(&scene.targets[0], &replica(number, address(0)), device.clone());
+                async move {
+                    let link = dial(handle, replica(number, address(0)), SESSION).await.unwrap();
+                    link.call(Call::RaiseEpoch).await.unwrap();
+                    let channel =
+                        AsyncChannel::new(handle, link.device().await.unwrap().open(handle).unwrap());
+                    channel.flush().await.unwrap();
+                    (link, channel)
+                }
+            });
+            links.extend(futures::future::join_all(opening).await);
+            counts.push([scene.client, scene.nodes[0]].map(jobs));
+        }
+        // Each of the two handshakes takes two steps at each end, or up to five if its records come apart.
+        assert!(counts[0].iter().all(|steps| (4..=10).contains(steps)), "{counts:?}");
+        assert_eq!((links.len(), counts[2]), (36, counts[0]));
     });
 }
 

@@ -131,11 +131,11 @@ fn a_slow_node_gets_no_call_for_each_volume() {
 }
 
 #[test]
-fn a_peer_with_a_link_is_no_stranger_in_further_handshakes() {
+fn a_peer_with_a_link_needs_no_helper_thread_for_further_links() {
     play(async |scene| {
         let Rig { scene, .. } = Rig::new(scene, 10, State::default()).await;
         let [known, strangers] =
             [Lane::Known, Lane::Strangers].map(|lane| scene.world.offloaded(scene.nodes[0], lane));
-        assert!(strangers > 0 && known > 4 * strangers, "{known} and {strangers} steps");
+        assert!(known == 0 && (2..=5).contains(&strangers), "{known} and {strangers} steps");
     });
 }

@@ -4,7 +4,9 @@
 //! waits while streams are reading theirs. After a turn in which none does, the rest is spilled to buffers of
 //! the streams. So data is rarely copied twice, and a stalled reader costs the others one turn.
 
+use std::any::Any;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use basalt_dma::Segment;
 use basalt_reactor::{Handle, Progress, ReadyList, Received, Sent, Socket, SocketError};
@@ -58,6 +60,8 @@ pub(super) struct Connection {
     pub(super) receives: u64,
     /// True once the client has authenticated on one of the streams.
     pub(super) is_peer_known: bool,
+    /// State that the layer above keeps for all streams.
+    pub(super) attachment: Option<Rc<dyn Any>>,
 }
 
 #[derive(Default)]
@@ -103,6 +107,7 @@ impl Connection {
             streak: (0, 0),
             receives: 0,
             is_peer_known: false,
+            attachment: None,
         }
     }
 

@@ -176,6 +176,16 @@ impl AnySocket {
         matches!(self, Self::Shared(stream) if stream.connection.borrow().is_peer_known)
     }
 
+    /// State that all streams of the same connection have in common, made by the first call. `None` for a
+    /// dedicated connection, or if the first call asked for another type.
+    #[must_use]
+    pub fn attachment<T: Default + 'static>(&self) -> Option<Rc<T>> {
+        let Self::Shared(stream) = self else { return None };
+        let mut connection = stream.connection.borrow_mut();
+        let attachment = connection.attachment.get_or_insert_with(|| Rc::new(T::default()));
+        Rc::clone(attachment).downcast().ok()
+    }
+
     /// Address of this side, if the connection still has one.
     #[must_use]
     pub fn local_address(&self) -> Option<SocketAddr> {
