@@ -188,7 +188,7 @@ impl Replication {
     }
 
     /// Last report of the target's mirror, if it is about this epoch.
-    pub(crate) fn mirror(&self, epoch: Epoch) -> Option<&MirrorReport> {
+    pub fn mirror(&self, epoch: Epoch) -> Option<&MirrorReport> {
         self.target_replica()?.report()?.mirror.as_ref().filter(|mirror| mirror.epoch == epoch)
     }
 

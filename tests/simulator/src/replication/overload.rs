@@ -3,6 +3,9 @@
 //! A run adds volumes to the starved cluster, which may be slow but must give up no target and no replica. It
 //! then stops a node for so long that its replicas are dropped, and all must soon be in sync again. One
 //! volume has hosts, and the checkers of replication apply to it.
+//!
+//! At last a node of the rested cluster is stopped, and another one cut off. All volumes must soon be
+//! writable without it, whether it had their target or a standby.
 
 use super::faults::Fault;
 use super::hosts::Workload;
@@ -14,6 +17,7 @@ use crate::event;
 use crate::run::{OPERATIONS_MIN, Seed, Tally, Violation};
 use basalt_agent::AgentConfig;
 use basalt_clock::{Random, SeededRandom};
+use basalt_desired::MirrorPhase;
 use basalt_model::{FeatureLevel, SetVersion, Volume, VolumeSpec, VolumeState};
 use std::rc::Rc;
 use std::time::Duration;
@@ -35,6 +39,13 @@ const STOP: Duration = Duration::from_secs(8);
 
 /// Time after a node's return in which a cluster that is not starved has all replicas in sync.
 const RETURN_MAX: Duration = Duration::from_secs(10);
+
+/// Time after a stop or cut of a node in which all volumes are writable. It is no longer than the deadline of
+/// a replica, so only a verdict on the node meets it.
+const FAILOVER_MAX: Duration = Duration::from_secs(3);
+
+/// Time after which no node counts as slow for an earlier fault.
+const REST: Duration = Duration::from_secs(4);
 
 /// Runs the scenario.
 ///
@@ -81,6 +92,10 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
         world.pass(Duration::from_millis(5))?;
     }
     world.recover()?;
+    for fault in [Fault::Pause, Fault::Isolation] {
+        world.fail_over(fault)?;
+        world.recover()?;
+    }
     control::verify(&mut world.control)?;
     world.control.tally.operations = world.requests();
     Ok(world.finish())
@@ -140,7 +155,32 @@ impl World {
         if whole > 0 && !is_starved {
             return Err(broken("a stopped node is dropped", format!("{whole} volumes still wait for it")));
         }
-        let limit = if is_starved { STARVED_MAX } else { RETURN_MAX };
+        self.expect_return(if is_starved { STARVED_MAX } else { RETURN_MAX })
+    }
+
+    /// Strikes a node that has a target. All mirrors must soon have stored a set without that node.
+    fn fail_over(&mut self, fault: Fault) -> Result<(), Violation> {
+        self.pass(REST)?;
+        let node = self.subject().roles.target;
+        let (name, end) = (control::node_name(node), self.now() + STOP);
+        let is_writable = |volume: &Volume| {
+            volume.replication.as_ref().is_some_and(|set| {
+                set.members().all(|member| *member.node() != name)
+                    && set.mirror(volume.epoch).is_some_and(|mirror| {
+                        mirror.phase == MirrorPhase::Serving && mirror.stored_version == set.set_version
+                    })
+            })
+        };
+        self.strike(fault, node, STOP);
+        self.expect(FAILOVER_MAX, "all volumes of a silent node fail over soon", |world| {
+            let late = world.state.volumes().values().find(|volume| !is_writable(volume))?;
+            Some(format!("{} still waits for node {node} after its {fault:?}", late.name))
+        })?;
+        self.pass(end - self.now())?;
+        self.expect_return(RETURN_MAX)
+    }
+
+    fn expect_return(&mut self, limit: Duration) -> Result<(), Violation> {
         self.expect(limit, "a replica that has missed nothing returns soon", |world| {
             let mut idle = world.state.volumes().values().filter(|volume| volume.id != world.subject().id);
             let late = idle.find(|volume| volume.state != VolumeState::Online)?;

@@ -310,6 +310,14 @@ pub(super) const SCRIPTS: &[Script] = &[
         ],
     },
     Script {
+        name: "power failure of the standbys while the target is cut off",
+        bugs: &["mirror-verdict-overrules-intact-member"],
+        steps: &[
+            Quiet, Load, Load, WRITE, Strike(Isolation, Target, 9_000), Strike(PowerFailure, Standby, 10),
+            Strike(PowerFailure, Other, 10), Sleep(7_500), Ask(Flush), Inspect,
+        ],
+    },
+    Script {
         name: "power failure of all, and one never returns",
         bugs: &[],
         steps: &[Load, Load, Strike(Loss, Standby, 0), Strike(Blackout, Target, 500)],
