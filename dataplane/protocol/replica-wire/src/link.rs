@@ -26,6 +26,9 @@ pub trait Dialer {
 
     /// True while the node of a replica still grants leases, of any volume, but late.
     fn is_slow(&self, replica: ReplicaId) -> bool;
+
+    /// True while the node of a replica is judged to be down. The verdict may be wrong, and fences nobody.
+    fn is_down(&self, replica: ReplicaId) -> bool;
 }
 
 /// Connection for one session. The caller enforces deadlines: it may drop any future, and the call may still

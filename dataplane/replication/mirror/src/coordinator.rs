@@ -2,6 +2,7 @@
 //!
 //! - [`takeover`] runs first. It fences the in-sync replicas and recovers the dirty log.
 //! - [`session`] opens sessions, makes calls and renews leases.
+//! - [`verdict`] gives up replicas on a node that is down before their deadline.
 //! - [`recorder`] stores member records and requests changes of the in-sync set.
 //! - [`cleaner`] clears the dirty marks of idle regions.
 //! - [`rebuild`] brings an out-of-sync replica back, with the passes of [`copy`].
@@ -28,6 +29,7 @@ mod segment;
 mod session;
 mod snapshot;
 mod takeover;
+mod verdict;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

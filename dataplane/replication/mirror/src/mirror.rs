@@ -80,6 +80,12 @@ impl Mirror {
         self.0.enable_checksums();
     }
 
+    /// Tells the mirror that its dialer has a new verdict on a node. A replica there is dropped unless it
+    /// answers at once.
+    pub fn apply_verdicts(&self) {
+        self.0.apply_verdicts();
+    }
+
     /// Returns the handle by which the volume is scrubbed.
     #[must_use]
     pub fn scrubber(&self) -> Scrubber {

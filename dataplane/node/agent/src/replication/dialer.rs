@@ -16,6 +16,7 @@ use futures::TryFutureExt;
 
 use super::replicas::Replicas;
 use super::spec::ReplicaSpec;
+use super::verdicts::Verdicts;
 
 /// Flap damping: after so many links to one replica within [`FLAP_WINDOW`], the next is by TCP. A fabric may
 /// accept connections and still lose data.
@@ -32,6 +33,7 @@ pub(super) struct NodeDialer {
     pub(super) spec: Rc<RefCell<DesiredVolume>>,
     /// Recent links for which RDMA was tried.
     pub(super) links: Rc<RefCell<Vec<(ReplicaId, Instant)>>>,
+    pub(super) verdicts: Rc<Verdicts>,
 }
 
 impl Dialer for NodeDialer {
@@ -46,7 +48,8 @@ impl Dialer for NodeDialer {
             return Box::pin(ready(local_link(&replicas, volume.id, replica, session)));
         }
         let peer = spec.replication.replicas.iter().find(|peer| peer.id == replica);
-        let Some(mut remote) = peer.and_then(|peer| spec.remote(peer, &exports)) else {
+        let Some((peer, mut remote)) = peer.and_then(|peer| Some((peer, spec.remote(peer, &exports)?)))
+        else {
             return Box::pin(ready(Err(CallError::NotReady)));
         };
         let (handle, links) = (self.handle.clone(), Rc::clone(&self.links));
@@ -55,9 +58,16 @@ impl Dialer for NodeDialer {
             remote.faster.clear();
         }
         let counts = !remote.faster.is_empty();
-        Box::pin(basalt_device_nvmf::dial(&handle, remote, session).inspect_ok(move |_| {
+        let dial = self.verdicts.watch(&peer.node, basalt_device_nvmf::dial(&handle, remote, session));
+        Box::pin(dial.inspect_ok(move |_| {
             links.borrow_mut().extend(counts.then(|| (replica, handle.now())));
         }))
+    }
+
+    fn is_down(&self, replica: ReplicaId) -> bool {
+        let volume = self.spec.borrow();
+        let node = ReplicaSpec::of(&volume).and_then(|spec| spec.node_of(replica));
+        node.is_some_and(|node| self.verdicts.is_down(node))
     }
 
     fn is_queued(&self) -> bool {

@@ -21,6 +21,7 @@ mod replicas;
 mod report;
 mod snapshots;
 mod spec;
+mod verdicts;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -45,6 +46,7 @@ pub(crate) use self::report::{hosts, unlisted};
 use self::snapshots::SnapshotCopies;
 pub(crate) use self::snapshots::{awaits_snapshot, holds};
 pub(crate) use self::spec::{ReplicaSpec, validate};
+use self::verdicts::Verdicts;
 use crate::backoff::Backoff;
 use crate::config::AgentConfig;
 use crate::jobs::ReconcileError;
@@ -86,6 +88,7 @@ impl Replication {
             replicas: Rc::clone(&replicas),
             settings: config.mirror,
             limiter,
+            verdicts: Rc::new(Verdicts::new(&node.handle)),
             is_current: Cell::new(false),
         };
         let targets = stored.iter().flat_map(|stored| &stored.volumes).filter(|volume| volume.is_target());
@@ -104,6 +107,7 @@ impl Replication {
     /// starts from a stored state.
     pub(crate) fn forward_set_changes(&self, desired: &DesiredNode) {
         let mut paths = self.paths.borrow_mut();
+        self.context.verdicts.judge(desired, &paths, &self.replicas);
         for spec in ReplicaSpec::of_volumes(desired) {
             if let Some(path) = paths.get_mut(&spec.volume.id) {
                 path.forward_set_change(spec);

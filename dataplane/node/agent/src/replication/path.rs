@@ -27,6 +27,7 @@ use super::dialer::NodeDialer;
 use super::peers;
 use super::replicas::Replicas;
 use super::spec::ReplicaSpec;
+use super::verdicts::Verdicts;
 use crate::layers::Site;
 use crate::volumes::export_of;
 
@@ -36,6 +37,7 @@ pub(super) struct PathContext {
     pub(super) replicas: Rc<Replicas>,
     pub(super) settings: MirrorSettings,
     pub(super) limiter: Rc<RebuildLimiter>,
+    pub(super) verdicts: Rc<Verdicts>,
     /// True once the control plane has sent a desired state since the start. No path is exported before that,
     /// because Linux would take an outdated size for the whole disk (drivers/nvme/host/multipath.c,
     /// `nvme_mpath_revalidate_paths`).
@@ -122,6 +124,12 @@ impl Path {
         *self.spec.borrow() == *volume
     }
 
+    /// Reads the desired state that the path was given last.
+    pub(super) fn with_spec<T>(&self, read: impl FnOnce(ReplicaSpec<'_>) -> Option<T>) -> Option<T> {
+        let volume = self.spec.borrow();
+        ReplicaSpec::of(&volume).and_then(read)
+    }
+
     /// Passes a newer in-sync set on to the mirror.
     pub(super) fn forward_set_change(&mut self, spec: ReplicaSpec<'_>) {
         if let Stage::Open(Open { target: Some(target), .. }) = &mut self.stage
@@ -161,6 +169,7 @@ impl Path {
                 replicas: Rc::downgrade(&context.replicas),
                 spec: Rc::clone(&self.spec),
                 links: Rc::default(),
+                verdicts: Rc::clone(&context.verdicts),
             };
             open.target = Some(Target::start(context, spec, &open.device, dialer));
         }

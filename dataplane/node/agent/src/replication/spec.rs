@@ -69,6 +69,16 @@ impl<'a> ReplicaSpec<'a> {
         self.replication.replicas.iter().filter(|replica| replica.role.is_member())
     }
 
+    /// Name of the target's node, if a target is named.
+    pub(crate) fn target_node(self) -> Option<&'a str> {
+        self.node_of(self.replication.target?)
+    }
+
+    /// Name of a replica's node.
+    pub(crate) fn node_of(self, id: ReplicaId) -> Option<&'a str> {
+        self.replication.replicas.iter().find(|replica| replica.id == id).map(|replica| replica.node.as_str())
+    }
+
     /// Block size that hosts see, once it is committed.
     pub(crate) fn block_size(self) -> Option<BlockSize> {
         self.replication.block_size.and_then(BlockSize::new)

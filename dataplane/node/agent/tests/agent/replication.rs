@@ -60,6 +60,23 @@ fn a_killed_target_is_replaced_and_rebuilt() {
 }
 
 #[test]
+fn a_takeover_skips_the_wait_for_the_former_target_only_if_that_was_silent() {
+    for was_silent in [true, false] {
+        let mut cluster = Cluster::new().serve(3);
+        cluster.write(0, 1).unwrap();
+        let cut = cluster.world.now();
+        cluster.isolate(0);
+        if was_silent {
+            cluster.until(|cluster| is_silent(cluster, 1));
+        }
+        cluster.move_to(1);
+        let pause = cluster.world.now().since(cut);
+        assert_eq!(pause < Duration::from_millis(2500), was_silent, "{pause:?}");
+        assert_eq!(cluster.members(), [false, true, true]);
+    }
+}
+
+#[test]
 fn a_target_that_loses_a_member_finds_out_whether_its_host_is_gone_too() {
     for host_is_cut in [false, true] {
         let mut cluster = Cluster::new().serve(2);

@@ -6,7 +6,8 @@
 //! 2. **Wait.** Once a replica that is known to have every acknowledged write has answered, the others get
 //!    one more deadline. If no such replica answers, the mirror waits for the silent ones without a limit,
 //!    and reports them: one of them may have the only intact write cache. Replicas that no mirror has served
-//!    yet wait for `blank_wait` only.
+//!    yet wait for `blank_wait` only. A [verdict](super::verdict) on a replica's node shortens the deadline,
+//!    and no other wait.
 //! 3. **Check.** A replica with a newer set version than the control plane's shows that the control plane has
 //!    lost state. The mirror then never serves.
 //! 4. **Choose.** The mirror merges the dirty logs. It ends the session of a replica whose member record is
@@ -34,6 +35,7 @@ use basalt_replica_wire::{CallError, Raised, Regions};
 use futures::future::join_all;
 
 use super::session::OpenSession;
+use super::verdict::VERDICT_GRACE;
 use super::{Coordinator, RETRY_FIRST, RETRY_MAX, unless};
 use crate::chunk_log::ChunkLog;
 use crate::chunk_map::ChunkMap;
@@ -164,13 +166,32 @@ impl Coordinator {
                 self.deadline(settings.blank_wait, || is_blank() && !self.is_queued(), is_slow),
             );
             let timeout = unless(self.report_awaited(awaited), timeout);
-            unless(self.until(|_| is_decided() || sessions().is_empty()), timeout).await;
+            let wait = unless(self.until(|_| is_decided() || sessions().is_empty()), timeout);
+            let is_cut_short = unless(wait, self.await_verdict(fences, has_all_writes)).await.is_some();
             self.change(|state| state.report.awaited.clear());
             // A session may have ended in the same instant as the wait.
-            if !sessions().is_empty() && awaited().is_empty() {
+            if !sessions().is_empty() && (is_cut_short || awaited().is_empty()) {
                 return sessions();
             }
         }
+    }
+
+    /// Returns once a fenced replica has all writes, and every pending fence is on a node that is down.
+    /// Never returns without such a node.
+    async fn await_verdict(&self, fences: &Fences, has_all_writes: impl Fn() -> bool) {
+        let silent = || -> Vec<ReplicaId> {
+            let fences = fences.borrow();
+            fences.iter().filter(|(_, fence)| matches!(fence, Fence::Pending)).map(|(id, _)| *id).collect()
+        };
+        while silent().into_iter().any(|id| self.setup.dialer.is_down(id)) {
+            self.handle.sleep(VERDICT_GRACE).await;
+            let may_drop = has_all_writes() || planted!("mirror-verdict-overrules-intact-member");
+            if may_drop && silent().into_iter().all(|id| self.is_down(id)) {
+                mark!("mirror-verdict-ends-wait");
+                return;
+            }
+        }
+        pending::<()>().await;
     }
 
     /// Reports the silent replicas that block the takeover, once the deadline has passed. Never returns.

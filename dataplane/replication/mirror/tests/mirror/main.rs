@@ -11,3 +11,4 @@ mod replica;
 mod rig;
 mod set_changes;
 mod takeover;
+mod verdicts;

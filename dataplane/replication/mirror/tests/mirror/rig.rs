@@ -37,6 +37,8 @@ pub(crate) struct Rig {
     pub(crate) dial_wait: Cell<(Duration, bool)>,
     /// Replica whose node grants leases late.
     pub(crate) slow: Cell<Option<ReplicaId>>,
+    /// Replica whose node is judged to be down.
+    pub(crate) down: Cell<Option<ReplicaId>>,
     /// Number of the dials that wait.
     waiting_dials: Rc<Cell<usize>>,
     replicas: [Replica; 3],
@@ -116,6 +118,7 @@ impl Rig {
             devices: RefCell::default(),
             dial_wait: Cell::default(),
             slow: Cell::default(),
+            down: Cell::default(),
             waiting_dials: Rc::default(),
             replicas: Default::default(),
             order: RefCell::new(order),
@@ -304,5 +307,9 @@ impl Dialer for Rig {
 
     fn is_slow(&self, replica: ReplicaId) -> bool {
         self.slow.get() == Some(replica)
+    }
+
+    fn is_down(&self, replica: ReplicaId) -> bool {
+        self.down.get() == Some(replica)
     }
 }
