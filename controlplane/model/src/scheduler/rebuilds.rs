@@ -26,6 +26,8 @@ pub(super) struct Rebuild {
     copies: usize,
     /// True for a full rebuild. Partial rebuilds go first, because they restore redundancy sooner.
     full: bool,
+    /// Node of a replica that has missed nothing. When many nodes return at once, they rejoin one by one.
+    rejoins: Option<NodeName>,
     created: Revision,
     id: VolumeId,
     replica: ReplicaId,
@@ -110,15 +112,13 @@ impl Review<'_> {
                 let has_failed = self.notes.timers.held(&Condition::Failing(replica.id));
                 let progress =
                     replication.mirror(volume.epoch).and_then(|mirror| mirror.rebuilds.get(&replica.id));
+                let is_rejoin = progress == Some(&100) && !has_failed;
                 self.notes.queued.push(Rebuild {
                     stalled: has_failed.then_some(volume.modified),
-                    extra_slots: if progress == Some(&100) && !has_failed {
-                        REJOIN_SLOTS
-                    } else {
-                        lent_slots
-                    },
+                    extra_slots: if is_rejoin { REJOIN_SLOTS } else { lent_slots },
                     copies,
                     full: replica.in_sync_until.is_none(),
+                    rejoins: is_rejoin.then(|| replica.node().clone()),
                     created: volume.created,
                     id: volume.id,
                     replica: replica.id,

@@ -202,6 +202,32 @@ fn a_replica_that_has_missed_nothing_does_not_queue() {
 }
 
 #[test]
+fn nodes_that_return_together_rejoin_one_by_one() {
+    let mut played = Played::new(3);
+    (0..6).for_each(|n| played.create(n, replicated(2)).unwrap());
+    (1..3).for_each(|n| played.lose(n));
+    played.slow = true;
+    played.deviate(|_, seen| {
+        if let Some(report) = mirror(seen) {
+            report.rebuilds.insert(ReplicaId(2), 100);
+        }
+    });
+    played.log.clear();
+    (1..3).for_each(|n| played.reconnect(n));
+    played.pass(0);
+    let mut admitted = Vec::new();
+    for command in &played.log {
+        let Body::Schedule(decisions) = &command.body else { continue };
+        // The fields of a decision are private.
+        for text in decisions.iter().map(|it| format!("{it:?}")).filter(|it| it.contains("Rebuilding")) {
+            let volume = played.state.volumes().values().find(|it| text.contains(&format!("{:?}", it.id)));
+            admitted.push(number(volume.unwrap().replication.as_ref().unwrap().replicas[1].node()));
+        }
+    }
+    assert!(admitted.len() == 6 && admitted.is_sorted(), "{admitted:?}");
+}
+
+#[test]
 fn a_rebuild_that_waits_for_another_replica_of_its_volume_lets_that_one_start() {
     let mut played = Played::serving(3, 3);
     let policy = RepairPolicy { rebuilds_per_node: 1, ..RepairPolicy::default() };
