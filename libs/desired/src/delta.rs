@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use basalt_ids::VolumeId;
 use serde::{Deserialize, Serialize};
 
 use crate::DesiredNode;
@@ -33,15 +34,15 @@ impl Delta {
     /// Encodes `state` against `base`.
     #[must_use]
     pub fn between(base: &DesiredNode, state: &DesiredNode) -> Self {
-        let indexes: BTreeMap<_, _> = base.volumes.iter().map(|volume| volume.id).zip(0_usize..).collect();
+        let former =
+            former_indexes(base.volumes.iter().map(|it| it.id), state.volumes.iter().map(|it| it.id));
         let (mut volumes, mut unchanged) = (Vec::new(), Vec::<Run>::new());
         for (to, volume) in state.volumes.iter().enumerate() {
             let next = unchanged.last().map_or(0, |run| run.from + run.count);
-            let from =
-                indexes.get(&volume.id).filter(|from| **from >= next && base.volumes[**from] == *volume);
+            let from = former[to].filter(|from| *from >= next && base.volumes[*from] == *volume);
             match (from, unchanged.last_mut()) {
-                (Some(&from), Some(run)) if (from, to) == (next, run.to + run.count) => run.count += 1,
-                (Some(&from), _) => unchanged.push(Run { from, to, count: 1 }),
+                (Some(from), Some(run)) if (from, to) == (next, run.to + run.count) => run.count += 1,
+                (Some(from), _) => unchanged.push(Run { from, to, count: 1 }),
                 (None, _) => volumes.push(volume.clone()),
             }
         }
@@ -73,5 +74,42 @@ impl Delta {
         }
         volumes.extend(changed);
         Some(DesiredNode { volumes, ..self.state })
+    }
+}
+
+/// Returns for each id of `after` its index in `before`. The ids of each list must be unique.
+///
+/// The common head and tail are paired by position, so only the ids between the first and the last difference
+/// are searched.
+#[must_use]
+pub fn former_indexes(
+    before: impl Iterator<Item = VolumeId>,
+    after: impl Iterator<Item = VolumeId>,
+) -> Vec<Option<usize>> {
+    let (before, after): (Vec<VolumeId>, Vec<VolumeId>) = (before.collect(), after.collect());
+    let head = before.iter().zip(&after).take_while(|(old, new)| old == new).count();
+    let from_end = before[head..].iter().rev().zip(after[head..].iter().rev());
+    let tail = from_end.take_while(|(old, new)| old == new).count();
+    let middle: BTreeMap<VolumeId, usize> = (head..before.len() - tail).map(|at| (before[at], at)).collect();
+    let searched = after[head..after.len() - tail].iter().map(|id| middle.get(id).copied());
+    (0..head).map(Some).chain(searched).chain((before.len() - tail..before.len()).map(Some)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn former_indexes_equal_those_of_a_search() {
+        let lists: [&[u8]; 8] =
+            [&[], &[1], &[1, 2, 3], &[1, 3], &[3, 2, 1], &[1, 4, 2, 3], &[1, 2, 3, 4], &[4, 2, 5]];
+        let id = |number: &u8| VolumeId::from_bytes([*number; 16]);
+        for before in lists {
+            for after in lists {
+                let found: Vec<_> =
+                    after.iter().map(|new| before.iter().position(|old| old == new)).collect();
+                assert_eq!(former_indexes(before.iter().map(id), after.iter().map(id)), found);
+            }
+        }
     }
 }

@@ -28,7 +28,7 @@ mod volume;
 pub use basalt_ids::DataKey;
 pub use cache::{CacheMode, CacheReport, CacheState, DesiredCache};
 pub use claim::{VacantDisk, claimed_pool_name, is_claimed_pool};
-pub use delta::{Delta, Run};
+pub use delta::{Delta, Run, former_indexes};
 pub use integrity::{IntegrityReport, checksum_table_bytes};
 pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, NamedDisks, PoolDisks};
 pub use iscsi::{IQN_PREFIX, attached_iqn, is_iscsi_name, target_iqn};

@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use basalt_desired::{
     Content, DesiredNode, DesiredVolume, IntegrityReport, MirrorPhase, MirrorReport, NodeReport, ReplicaRole,
-    VolumeHealth, VolumeReport,
+    VolumeHealth, VolumeReport, former_indexes,
 };
 use basalt_ids::VolumeId;
 
@@ -71,25 +71,34 @@ impl Agenda {
         if before.as_ref().is_some_and(|before| Rc::ptr_eq(before, desired)) {
             return Vec::new();
         }
-        let indexes = desired.volumes.iter().map(|volume| volume.id).zip(0_usize..).collect();
-        let mut known = std::mem::replace(&mut self.indexes, indexes);
-        let mut changed = Vec::new();
-        for volume in &desired.volumes {
-            let was = known.remove(&volume.id).zip(before.as_ref()).map(|(at, state)| &state.volumes[at]);
-            if was != Some(volume) {
+        let known = before.as_ref().map_or(&[][..], |state| state.volumes.as_slice());
+        let ids = || desired.volumes.iter().map(|volume| volume.id);
+        if !ids().eq(known.iter().map(|volume| volume.id)) {
+            self.indexes = ids().zip(0_usize..).collect();
+        }
+        let (mut changed, mut is_dropped) = (Vec::new(), vec![true; known.len()]);
+        for (volume, at) in desired.volumes.iter().zip(former_indexes(known.iter().map(|it| it.id), ids())) {
+            if let Some(at) = at {
+                is_dropped[at] = false;
+            }
+            if at.is_none_or(|at| known[at] != *volume) {
                 changed.push(volume.id);
             }
         }
-        changed.extend(known.into_keys());
+        changed
+            .extend(known.iter().zip(is_dropped).filter(|(_, is_dropped)| *is_dropped).map(|(it, _)| it.id));
         changed
     }
 
     /// Puts the reports of the visited entries among `all`. Returns true if that has changed.
     fn merge(&self, desired: &DesiredNode, all: &mut Vec<VolumeReport>, visited: Vec<VolumeReport>) -> bool {
         if !all.iter().map(|report| report.id).eq(desired.volumes.iter().map(|volume| volume.id)) {
-            let mut known: BTreeMap<_, _> = all.drain(..).map(|report| (report.id, report)).collect();
-            known.extend(visited.into_iter().map(|report| (report.id, report)));
-            all.extend(desired.volumes.iter().filter_map(|volume| known.remove(&volume.id)));
+            let former = former_indexes(all.iter().map(|it| it.id), desired.volumes.iter().map(|it| it.id));
+            let mut known: Vec<_> = all.drain(..).map(Some).collect();
+            let mut visited: BTreeMap<_, _> = visited.into_iter().map(|report| (report.id, report)).collect();
+            for (volume, at) in desired.volumes.iter().zip(former) {
+                all.extend(visited.remove(&volume.id).or_else(|| known[at?].take()));
+            }
             return true;
         }
         let mut has_changed = false;

@@ -1,10 +1,8 @@
 //! Reservations and attachments that a recovered control plane has forgotten. Its older ones would let a
 //! preempted or detached host write again.
 
-use std::collections::BTreeMap;
-
 use basalt_clock::planted;
-use basalt_desired::{DesiredNode, DesiredVolume, HostAccess};
+use basalt_desired::{DesiredNode, DesiredVolume, HostAccess, former_indexes};
 use basalt_ids::VolumeId;
 
 /// Carries the reservations and attachments of `current` into the next desired state, until the control plane
@@ -30,10 +28,11 @@ pub(crate) fn carry(current: &DesiredNode, desired: &mut DesiredNode, is_deleted
         }
     }
     desired.former_access = notes;
-    let known: BTreeMap<_, _> = current.volumes.iter().map(|volume| (volume.id, &volume.attached)).collect();
+    let former =
+        former_indexes(current.volumes.iter().map(|it| it.id), desired.volumes.iter().map(|it| it.id));
     let was_recovered = desired.revision.incarnation > 1;
-    for volume in &mut desired.volumes {
-        match known.get(&volume.id) {
+    for (volume, at) in desired.volumes.iter_mut().zip(former) {
+        match at.map(|at| &current.volumes[at].attached) {
             Some(newer) if newer.revision > volume.attached.revision => volume.attached.take_newer(newer),
             // The operator may send the list again before a node has announced its login again.
             Some(before) if was_recovered => volume.attached.keep_newer_logins(before),
