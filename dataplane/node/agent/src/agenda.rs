@@ -8,7 +8,7 @@
 //! lasts, and once more after it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::sync::Arc;
 
 use basalt_desired::{
     Content, DesiredNode, DesiredVolume, IntegrityReport, MirrorPhase, MirrorReport, NodeReport, ReplicaRole,
@@ -25,7 +25,7 @@ use crate::scope::Scope;
 #[derive(Default)]
 pub(crate) struct Agenda {
     /// Desired state of the last pass.
-    desired: Option<Rc<DesiredNode>>,
+    desired: Option<Arc<DesiredNode>>,
     /// Index of each volume in that state.
     indexes: BTreeMap<VolumeId, usize>,
     /// Entries that were not steady in the last pass.
@@ -66,9 +66,9 @@ impl Agenda {
     }
 
     /// Takes the desired state of a pass. Returns the ids that it has added, changed or dropped.
-    fn adopt(&mut self, desired: &Rc<DesiredNode>) -> Vec<VolumeId> {
-        let before = self.desired.replace(Rc::clone(desired));
-        if before.as_ref().is_some_and(|before| Rc::ptr_eq(before, desired)) {
+    fn adopt(&mut self, desired: &Arc<DesiredNode>) -> Vec<VolumeId> {
+        let before = self.desired.replace(Arc::clone(desired));
+        if before.as_ref().is_some_and(|before| Arc::ptr_eq(before, desired)) {
             return Vec::new();
         }
         let known = before.as_ref().map_or(&[][..], |state| state.volumes.as_slice());

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use basalt_bdev::LimitCounts;
 use basalt_clock::mark;
@@ -108,6 +109,7 @@ impl Agent {
         // A newer checkpoint is no change of a pool, so the settings are compared first.
         let before = node.desired.current().filter(|before| work::has_same_settings(before, &desired));
         node.pools.note_checkpoints(&mut desired);
+        let desired = Arc::new(desired);
         node.desired.save(&desired).await?;
         reservations.commit(committed, &desired);
         work::retry_changed(node, before.as_deref(), &desired);
@@ -193,7 +195,7 @@ impl Agent {
 
     /// Desired state that is in effect.
     #[must_use]
-    pub fn desired(&self) -> Option<Rc<DesiredNode>> {
+    pub fn desired(&self) -> Option<Arc<DesiredNode>> {
         self.node.desired.current()
     }
 

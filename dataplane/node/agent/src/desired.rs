@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use basalt_clock::mark;
 use basalt_desired::{DesiredNode, Problem, Reason};
@@ -15,7 +16,7 @@ use crate::scope::Marks;
 pub(crate) struct DesiredState {
     store: Rc<dyn StateStore>,
     changed: Rc<Marks>,
-    current: RefCell<Option<Rc<DesiredNode>>>,
+    current: RefCell<Option<Arc<DesiredNode>>>,
     /// Reason why the newest desired state could not be stored.
     problem: RefCell<Option<Problem>>,
     updating: Mutex<()>,
@@ -23,12 +24,12 @@ pub(crate) struct DesiredState {
 
 impl DesiredState {
     pub(crate) fn new(store: Rc<dyn StateStore>, stored: Option<DesiredNode>, changed: Rc<Marks>) -> Self {
-        let current = RefCell::new(stored.map(Rc::new));
+        let current = RefCell::new(stored.map(Arc::new));
         Self { store, changed, current, problem: RefCell::default(), updating: Mutex::new(()) }
     }
 
     /// State in effect; `None` before the first one.
-    pub(crate) fn current(&self) -> Option<Rc<DesiredNode>> {
+    pub(crate) fn current(&self) -> Option<Arc<DesiredNode>> {
         self.current.borrow().clone()
     }
 
@@ -43,15 +44,15 @@ impl DesiredState {
     }
 
     /// Stores a new state, and records the outcome for the report. The caller holds the lock.
-    pub(crate) async fn save(&self, desired: &DesiredNode) -> Result<(), StoreError> {
+    pub(crate) async fn save(&self, desired: &Arc<DesiredNode>) -> Result<(), StoreError> {
         let saved = self.store.save(desired).await;
         self.set_problem(saved.as_ref().err().map(|error| not_stored(desired.revision, error)));
         saved
     }
 
     /// Puts a stored state into effect. The caller holds the lock.
-    pub(crate) fn set(&self, desired: DesiredNode) {
-        *self.current.borrow_mut() = Some(Rc::new(desired));
+    pub(crate) fn set(&self, desired: Arc<DesiredNode>) {
+        *self.current.borrow_mut() = Some(desired);
     }
 
     /// Stores the current state again with the node's own notes updated. After a failure the old ones stay.
@@ -60,7 +61,8 @@ impl DesiredState {
         let Some(current) = self.current() else { return };
         let mut desired = (*current).clone();
         change(&mut desired);
-        if desired != *current && self.store.save(&desired).await.is_ok() {
+        let desired = Arc::new(desired);
+        if desired != current && self.store.save(&desired).await.is_ok() {
             self.set(desired);
         }
     }

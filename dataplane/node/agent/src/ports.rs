@@ -141,8 +141,9 @@ pub trait StateStore {
     /// Loads the stored state; `None` if there is none yet.
     fn load(&self) -> LocalFuture<Result<Option<DesiredNode>, StoreError>>;
 
-    /// Stores a desired state durably and atomically: after a crash the old or the new one is there.
-    fn save(&self, desired: &DesiredNode) -> LocalFuture<Result<(), StoreError>>;
+    /// Stores a desired state durably and atomically: after a crash the old or the new one is there. The
+    /// state is shared, so that another thread can write it without a copy.
+    fn save(&self, desired: &Arc<DesiredNode>) -> LocalFuture<Result<(), StoreError>>;
 }
 
 /// Receiver of reports. The agent calls it on the reactor after every change, with the whole report.

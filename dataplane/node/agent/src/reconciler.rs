@@ -9,6 +9,7 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -53,7 +54,7 @@ impl Reconciler {
                 let due = node.jobs.start_due(plan::runnable(node, scope), now, room);
                 wake_at = due.retry_at.map_or(wake_at, |at| at.min(wake_at));
                 for job in due.jobs {
-                    let desired = Rc::clone(scope.desired());
+                    let desired = Arc::clone(scope.desired());
                     running.push(async move {
                         work::run(node, &job, &desired).await;
                         job

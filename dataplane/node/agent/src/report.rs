@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use basalt_desired::{
     Content, DesiredNode, DesiredPool, DesiredVolume, NodeReport, PoolReport, Problem, Provision, Reason,
@@ -25,7 +25,7 @@ pub(crate) fn observe(node: &Node, scope: Option<&mut Scope>) -> NodeReport {
     let Some(scope) = scope else {
         return NodeReport { problems: not_stored.into_iter().collect(), ..NodeReport::default() };
     };
-    let desired = Rc::clone(scope.desired());
+    let desired = Arc::clone(scope.desired());
     let pending = plan::pending(node, scope);
     node.jobs.retain(&pending);
     node.volumes.forget_unlisted_deletions(&desired);

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use basalt_desired::{DesiredNode, DesiredVolume};
@@ -14,7 +15,7 @@ use crate::notify::Notify;
 
 /// Volumes and snapshots that a pass visits.
 pub(crate) struct Scope {
-    desired: Rc<DesiredNode>,
+    desired: Arc<DesiredNode>,
     /// Ids to visit, listed or not; `None` in a whole pass.
     ids: Option<BTreeSet<VolumeId>>,
     /// Indexes of the listed ones in the desired state, ascending.
@@ -23,23 +24,23 @@ pub(crate) struct Scope {
 
 impl Scope {
     /// Scope of a whole pass.
-    pub(crate) fn whole(desired: &Rc<DesiredNode>) -> Self {
-        Self { desired: Rc::clone(desired), ids: None, indexes: (0..desired.volumes.len()).collect() }
+    pub(crate) fn whole(desired: &Arc<DesiredNode>) -> Self {
+        Self { desired: Arc::clone(desired), ids: None, indexes: (0..desired.volumes.len()).collect() }
     }
 
     /// Scope of a keyed pass. `index_of` finds an id among the desired volumes.
     pub(crate) fn keyed(
-        desired: &Rc<DesiredNode>,
+        desired: &Arc<DesiredNode>,
         ids: BTreeSet<VolumeId>,
         index_of: impl Fn(&VolumeId) -> Option<usize>,
     ) -> Self {
         let mut indexes: Vec<usize> = ids.iter().filter_map(index_of).collect();
         indexes.sort_unstable();
-        Self { desired: Rc::clone(desired), ids: Some(ids), indexes }
+        Self { desired: Arc::clone(desired), ids: Some(ids), indexes }
     }
 
     /// Desired state of the pass.
-    pub(crate) fn desired(&self) -> &Rc<DesiredNode> {
+    pub(crate) fn desired(&self) -> &Arc<DesiredNode> {
         &self.desired
     }
 

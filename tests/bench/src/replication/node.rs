@@ -110,7 +110,7 @@ impl StateStore for Machine {
         Box::pin(async { Ok(None) })
     }
 
-    fn save(&self, _: &DesiredNode) -> LocalFuture<Result<(), StoreError>> {
+    fn save(&self, _: &Arc<DesiredNode>) -> LocalFuture<Result<(), StoreError>> {
         Box::pin(async { Ok(()) })
     }
 }

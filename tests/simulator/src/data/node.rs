@@ -184,7 +184,7 @@ impl Node {
     }
 
     /// Desired state that the agent has taken.
-    pub fn taken(&self) -> Option<Rc<DesiredNode>> {
+    pub fn taken(&self) -> Option<Arc<DesiredNode>> {
         self.memory.agent.borrow().as_ref().and_then(Agent::desired)
     }
 
@@ -267,8 +267,8 @@ impl StateStore for Store {
         })
     }
 
-    fn save(&self, desired: &DesiredNode) -> LocalFuture<Result<(), StoreError>> {
-        let (memory, desired) = (Rc::clone(&self.memory), desired.clone());
+    fn save(&self, desired: &Arc<DesiredNode>) -> LocalFuture<Result<(), StoreError>> {
+        let (memory, desired) = (Rc::clone(&self.memory), DesiredNode::clone(desired));
         let sleep = self.handle.sleep(Duration::from_micros(self.handle.random_u64() % 3_000));
         Box::pin(async move {
             sleep.await;

@@ -207,11 +207,11 @@ impl StateStore for Port {
         Box::pin(async move { Ok(kept) })
     }
 
-    fn save(&self, desired: &DesiredNode) -> LocalFuture<Result<(), StoreError>> {
+    fn save(&self, desired: &Arc<DesiredNode>) -> LocalFuture<Result<(), StoreError>> {
         if self.0.store_full.get() {
             return Box::pin(async { Err(StoreError::Io(std::io::ErrorKind::StorageFull.into())) });
         }
-        *self.0.kept.borrow_mut() = Some(desired.clone());
+        *self.0.kept.borrow_mut() = Some(DesiredNode::clone(desired));
         Box::pin(async { Ok(()) })
     }
 }

@@ -10,6 +10,7 @@ use basalt_agent::{Agent, DesiredNode, DesiredVolume, NodeReport, Reason, Refuse
 use basalt_desired::{Content, DataKey};
 use basalt_reactor::Handle;
 use basalt_telemetry::Readiness;
+use tokio::runtime;
 use tokio::sync::{oneshot, watch};
 
 use super::session::SessionState;
@@ -25,13 +26,17 @@ const SAVE_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
 /// Interval of the counts of pools and mirrors.
 const USAGE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Receiver of the newest desired state.
+pub(super) type States = watch::Receiver<Option<DesiredNode>>;
+
 /// Gives the agent each desired state that comes. One that could not be stored is retried until it is stored
 /// or replaced. Runs on the reactor; ends when the daemon stops, and what is exported stays exported until
-/// the reactor ends.
+/// the reactor ends. `copy` returns the newest state, and marks it as seen.
 pub(crate) async fn desired(
     handle: &Handle,
     agent: &Agent,
-    mut desired: watch::Receiver<Option<DesiredNode>>,
+    mut desired: States,
+    copy: impl AsyncFn(&mut States) -> Option<DesiredNode>,
 ) {
     let (mut delays, mut delay) = (None, None);
     loop {
@@ -40,7 +45,7 @@ pub(crate) async fn desired(
             Next::Another => (delays, delay) = (None, None),
             Next::Again => {}
         }
-        let Some(newest) = desired.borrow_and_update().clone() else { continue };
+        let Some(newest) = copy(&mut desired).await else { continue };
         let revision = newest.revision;
         delay = match agent.apply(newest).await {
             Ok(()) => {
@@ -62,6 +67,20 @@ pub(crate) async fn desired(
             }
         };
     }
+}
+
+/// Copies the newest state on a management thread, and marks it as seen. A copy of thousands of entries would
+/// hold up the leases on the reactor. Returns `None` if the daemon ends meanwhile.
+pub(super) async fn copy_on(management: &runtime::Handle, states: &mut States) -> Option<DesiredNode> {
+    states.mark_unchanged();
+    let mut moved = states.clone();
+    let copied = management.spawn_blocking(move || {
+        let newest = moved.borrow_and_update().clone();
+        (moved, newest)
+    });
+    let (seen, newest) = copied.await.ok()?;
+    *states = seen;
+    newest
 }
 
 /// Gives the agent the data keys that come, without waiting for a desired state that is being stored.
@@ -250,12 +269,12 @@ mod tests {
             Box::pin(async { Ok(None) })
         }
 
-        fn save(&self, desired: &DesiredNode) -> LocalFuture<Result<(), StoreError>> {
+        fn save(&self, desired: &Arc<DesiredNode>) -> LocalFuture<Result<(), StoreError>> {
             self.0.tries.set(self.0.tries.get() + 1);
             if self.0.full.get() {
                 return Box::pin(async { Err(StoreError::Io(io::ErrorKind::StorageFull.into())) });
             }
-            *self.0.kept.borrow_mut() = Some(desired.clone());
+            *self.0.kept.borrow_mut() = Some(DesiredNode::clone(desired));
             Box::pin(async { Ok(()) })
         }
     }
@@ -304,7 +323,8 @@ mod tests {
             let agent = Agent::start(&handle, AgentConfig::default(), ports).await.unwrap();
             let (send, receive) = watch::channel(None);
             let follower = handle.clone();
-            drop(handle.spawn(async move { desired(&follower, &agent, receive).await }));
+            let copy = async |states: &mut States| states.borrow_and_update().clone();
+            drop(handle.spawn(async move { desired(&follower, &agent, receive, copy).await }));
             test(handle, directory, send).await;
         });
         for _ in 0..1_000_000 {
@@ -319,6 +339,16 @@ mod tests {
             }
         }
         panic!("no progress");
+    }
+
+    #[tokio::test]
+    async fn a_copied_state_counts_as_seen() {
+        let (send, mut states) = watch::channel(None);
+        send.send_replace(Some(state(1)));
+        assert_eq!(copy_on(&runtime::Handle::current(), &mut states).await, Some(state(1)));
+        assert!(!states.has_changed().unwrap());
+        send.send_replace(Some(state(2)));
+        assert!(states.has_changed().unwrap());
     }
 
     #[test]

@@ -292,7 +292,7 @@ fn start_reactors(
                 layers: vec![Rc::new(ends.meters.layer())],
                 exporters: vec![Rc::new(NvmeTcpExporter::new(&handle, Arc::clone(&served)))],
                 listeners: Rc::new(NvmeTcpListeners::new(served, listener, siblings)),
-                store: Rc::new(ManagementStore::new(ends.file, stored, management)),
+                store: Rc::new(ManagementStore::new(ends.file, stored, management.clone())),
                 reporter: Rc::new(ReportSender::new(ends.reports)),
                 transports: Some(transports),
             };
@@ -309,7 +309,8 @@ fn start_reactors(
             drop(handle.spawn(follow::end(agent.clone(), ends.to_end)));
             drop(handle.spawn(follow::finish(agent.clone(), ends.to_finish)));
             drop(handle.spawn(follow::keys(agent.clone(), ends.keys)));
-            follow::desired(&handle, &agent, ends.desired).await;
+            let copy = async |states: &mut follow::States| follow::copy_on(&management, states).await;
+            follow::desired(&handle, &agent, ends.desired, copy).await;
         });
         drop(task);
     };

@@ -225,8 +225,8 @@ impl StateStore for ManagementStore {
         Box::pin(std::future::ready(Ok(self.stored.take())))
     }
 
-    fn save(&self, desired: &DesiredNode) -> LocalFuture<Result<(), StoreError>> {
-        let desired = desired.clone();
+    fn save(&self, desired: &Arc<DesiredNode>) -> LocalFuture<Result<(), StoreError>> {
+        let desired = Arc::clone(desired);
         self.on_management(move |file| {
             let saved = file.save(&desired);
             if saved.is_err() {
