@@ -225,7 +225,7 @@ impl Writer {
                 let body = control_message::Body::Welcome(proto::Welcome {
                     cluster_id: welcome.cluster.to_string(),
                     version: welcome.version,
-                    features: Vec::new(),
+                    features: vec![basalt_wire::session::partial::FEATURE.to_owned()],
                     heartbeat_interval_ms: millis(welcome.heartbeat),
                     session_timeout_ms: millis(welcome.timeout),
                 });

@@ -21,6 +21,7 @@ mod nvme;
 mod policy;
 mod replication;
 mod report;
+mod report_delta;
 mod secrets;
 mod vhost;
 mod volume;

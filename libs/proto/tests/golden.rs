@@ -436,6 +436,7 @@ fn space() {
     let report = node::SpaceReport { charged_bytes: 1, exclusive_bytes: 2, reserved_bytes: 3 };
     let space = [("v".into(), report)].into();
     golden(&node::NodeReport { space, ..Default::default() }, "ba010b0a01761206080110021803");
+    golden(&node::NodeReport { partial: true, ..Default::default() }, "c80101");
     golden(&api::MarkExpendableRequest { context: None, snapshot_id: "s".into() }, "120173");
     let entry = api::SpaceUse {
         id: "v".into(),

@@ -101,6 +101,7 @@ fn report(revision: u64) -> node::NodeReport {
         newer: Default::default(),
         blank_disks: [].into(),
         vacant_disks: [].into(),
+        partial: false,
         observed_incarnation: 0,
         observed_revision: revision,
         pools: vec![api::PoolStatus {

@@ -2,6 +2,7 @@
 
 pub mod delta;
 mod newer;
+pub mod partial;
 mod replication;
 
 use std::collections::BTreeMap;
@@ -311,6 +312,7 @@ fn decode_reservation(kept: proto::VolumeReservation) -> Reservation {
 /// Encodes the report of the node of this name.
 pub fn encode_report(node: &str, report: &NodeReport) -> proto::NodeReport {
     proto::NodeReport {
+        partial: false,
         observed_revision: report.revision.index,
         observed_incarnation: report.revision.incarnation,
         pools: report.pools.iter().map(encode_pool_report).collect(),
@@ -462,7 +464,7 @@ pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> 
         trash.insert(id, TrashObserved { generation, purged, reclaimable });
     }
     Ok(Report {
-        full: true,
+        full: !report.partial,
         revision: basalt_model::Revision(report.observed_revision),
         observed: Some(NodeObserved {
             version: version.to_owned(),

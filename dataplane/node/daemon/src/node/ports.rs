@@ -251,7 +251,9 @@ impl ReportSender {
 
 impl Reporter for ReportSender {
     fn report(&self, report: &NodeReport) {
-        self.reports.send_replace(Some(report.clone()));
+        self.reports.send_modify(|last| {
+            last.get_or_insert_default().catch_up(report);
+        });
     }
 }
 

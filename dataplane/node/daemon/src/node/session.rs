@@ -25,7 +25,8 @@ use basalt_proto::{NODE_PROTOCOL_VERSION_MAX, NODE_PROTOCOL_VERSION_MIN};
 use basalt_telemetry::Outage;
 use basalt_wire::keys::decode_data_keys;
 use basalt_wire::recovery;
-use basalt_wire::session::{delta, encode_report};
+use basalt_wire::session::delta;
+use basalt_wire::session::partial::SentReports;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -451,7 +452,7 @@ impl Stream {
         let mut beats = interval(Duration::from_millis(welcome.heartbeat_interval_ms).max(HEARTBEAT_MIN));
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heard = Instant::now();
-        let mut answers = JoinSet::new();
+        let (mut answers, mut sent) = (JoinSet::new(), SentReports::new(welcome));
         // The new leader knows nothing of what is here: it gets the whole report first.
         ends.report.mark_changed();
         loop {
@@ -464,6 +465,9 @@ impl Stream {
                 _ = beats.tick() => {
                     self.sequence += 1;
                     self.send(ends, FromNode::Heartbeat(Heartbeat { sequence: self.sequence })).await?;
+                    if sent.count_heartbeat() {
+                        ends.report.mark_changed();
+                    }
                     if let Some((cores, _)) = self.not_stored.clone() {
                         self.store_cores(cores, store, ends);
                     }
@@ -474,12 +478,13 @@ impl Stream {
                     if changed.is_err() {
                         pending::<()>().await;
                     }
-                    let report = ends.report.borrow_and_update().clone();
-                    if let Some(mut report) = report {
+                    let outgoing = ends.report.borrow_and_update().as_ref().map(|it| sent.prepare(it));
+                    if let Some(mut outgoing) = outgoing {
+                        let report = &mut outgoing.report;
                         report.problems.extend(self.problems(store));
                         report.blank_disks = ends.blank_disks.borrow().sizes.clone();
                         report.vacant_disks = ends.blank_disks.borrow().vacant.clone();
-                        self.send(ends, FromNode::Report(encode_report(&self.node_name, &report))).await?;
+                        self.send(ends, FromNode::Report(outgoing.encode(&self.node_name))).await?;
                     }
                 }
                 () = tokio::time::sleep_until(heard + silence_timeout) => {

@@ -16,7 +16,8 @@ use basalt_proto::node::node_message::Body as FromNode;
 use basalt_proto::node::node_session_client::NodeSessionClient;
 use basalt_proto::node::{ControlMessage, Heartbeat, NodeHello, NodeMessage, Welcome};
 use basalt_proto::{NODE_PROTOCOL_VERSION_MAX, NODE_PROTOCOL_VERSION_MIN};
-use basalt_wire::session::{delta, encode_report};
+use basalt_wire::session::delta;
+use basalt_wire::session::partial::SentReports;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{
@@ -164,6 +165,7 @@ impl DaemonState {
         let mut beats = interval(Duration::from_millis(welcome.heartbeat_interval_ms));
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let silence = Duration::from_millis(welcome.session_timeout_ms);
+        let mut sent = SentReports::new(welcome);
         let (mut heard, mut sequence, mut has_news) = (Instant::now(), 0, true);
         loop {
             // Desired states that have arrived are read first, so that one report answers them all.
@@ -171,6 +173,7 @@ impl DaemonState {
                 biased;
                 _ = beats.tick() => {
                     sequence += 1;
+                    has_news |= sent.count_heartbeat();
                     let beat = self.message(FromNode::Heartbeat(Heartbeat { sequence }));
                     timeout(STEP_TIMEOUT, outgoing.send(beat)).await??;
                 }
@@ -186,7 +189,7 @@ impl DaemonState {
                 Ok(()) = self.zone_is_silent.changed() => has_news = true,
                 permit = outgoing.reserve(), if has_news => {
                     has_news = false;
-                    if let Some(report) = self.report() {
+                    if let Some(report) = self.report(&mut sent) {
                         permit?.send(report);
                     }
                 }
@@ -231,10 +234,10 @@ impl DaemonState {
         }
     }
 
-    fn report(&self) -> Option<NodeMessage> {
+    fn report(&self, sent: &mut SentReports) -> Option<NodeMessage> {
         let zone_is_silent = *self.zone_is_silent.borrow();
         let report = self.node.report(self.desired.as_ref()?, zone_is_silent);
-        Some(self.message(FromNode::Report(encode_report(&self.name, &report))))
+        Some(self.message(FromNode::Report(sent.prepare(&report).encode(&self.name))))
     }
 
     fn message(&self, body: FromNode) -> NodeMessage {
