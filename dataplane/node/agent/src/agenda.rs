@@ -31,6 +31,8 @@ pub(crate) struct Agenda {
     /// Entries that were not steady in the last pass.
     unsteady: BTreeSet<VolumeId>,
     was_node_steady: bool,
+    /// Version of the usage at which the report's lists were made for that state.
+    lists_version: Option<u64>,
 }
 
 impl Agenda {
@@ -50,19 +52,37 @@ impl Agenda {
     pub(crate) fn end(&mut self, node: &Node, mut scope: Option<Scope>, last: &mut NodeReport) -> bool {
         let mut report = report::observe(node, scope.as_mut());
         let (visited, mut volumes) = (std::mem::take(&mut report.volumes), std::mem::take(&mut last.volumes));
+        let (space, unlisted) = (std::mem::take(&mut last.space), std::mem::take(&mut last.unlisted));
+        let unlisted_keys = std::mem::take(&mut last.unlisted_keys);
         let mut has_changed = *last != report;
+        *last = NodeReport { space, unlisted, unlisted_keys, ..report };
         self.was_node_steady = node.is_steady();
         if let Some(scope) = &scope {
             let unsteady = scope.volumes().zip(&visited).filter(|(it, seen)| !is_steady(node, it, seen));
             self.unsteady = unsteady.map(|(volume, _)| volume.id).collect();
             has_changed |= self.merge(scope.desired(), &mut volumes, visited);
-            has_changed |= report::update_allocated(node, &mut volumes);
+            last.volumes = volumes;
+            has_changed |= self.update_lists(node, scope, last);
             if cfg!(debug_assertions) {
-                report::assert_nothing_missed(node, scope, &volumes);
+                report::assert_nothing_missed(node, scope, &last.volumes);
             }
         }
-        *last = NodeReport { volumes, ..report };
         has_changed
+    }
+
+    /// Updates the parts of the report that need a walk over all entries: in a whole pass, and after a new
+    /// desired state, a job or a measurement. Returns true if the report has changed.
+    fn update_lists(&mut self, node: &Node, scope: &Scope, report: &mut NodeReport) -> bool {
+        let version = node.pools.usage().version();
+        if self.lists_version.replace(version) == Some(version) && scope.ids().is_some() {
+            if cfg!(debug_assertions) {
+                let has_changed = report::update_usage(node, scope.desired(), report);
+                assert!(!has_changed, "a keyed pass has missed a measurement");
+            }
+            return false;
+        }
+        let has_changed = report::update_usage(node, scope.desired(), report);
+        report::update_unlisted(node, scope.desired(), report) || has_changed
     }
 
     /// Takes the desired state of a pass. Returns the ids that it has added, changed or dropped.
@@ -71,6 +91,7 @@ impl Agenda {
         if before.as_ref().is_some_and(|before| Arc::ptr_eq(before, desired)) {
             return Vec::new();
         }
+        self.lists_version = None;
         let known = before.as_ref().map_or(&[][..], |state| state.volumes.as_slice());
         let ids = || desired.volumes.iter().map(|volume| volume.id);
         if !ids().eq(known.iter().map(|volume| volume.id)) {

@@ -19,7 +19,8 @@ use crate::volumes::{VolumeEntry, is_expended, released};
 use crate::{newer_copies, plan, replication};
 
 /// Forgets the state that is no longer about the desired state, and reports the rest. The report has
-/// only the volumes in `scope`, which becomes whole if the node turns out not to be steady.
+/// only the volumes in `scope`, which becomes whole if the node turns out not to be steady. It lacks the
+/// lists of [`update_usage`] and [`update_unlisted`].
 pub(crate) fn observe(node: &Node, scope: Option<&mut Scope>) -> NodeReport {
     let not_stored = node.desired.problem();
     let Some(scope) = scope else {
@@ -42,17 +43,13 @@ pub(crate) fn observe(node: &Node, scope: Option<&mut Scope>) -> NodeReport {
     node.exports.report_hosts(&mut volumes);
     node.replication.report(scope, &endpoints, node.stopped.get(), &mut volumes);
     node.integrity.report(&mut volumes);
-    let space = |it: &DesiredVolume| Some((it.id, node.pools.usage().space_of(&it.pool, it.id)?));
     let mut report = NodeReport {
         revision: desired.revision,
         settled: node.jobs.is_settled(&pending),
         pools: pools(node, &desired),
         volumes,
-        space: desired.volumes.iter().filter_map(space).collect(),
         deleted: node.volumes.deleted(&desired),
         trash: node.volumes.trash().reports(&desired, &node.pools),
-        unlisted: replication::unlisted(&node.pools, &desired),
-        unlisted_keys: unlisted_keys(node, &desired),
         newer: newer_copies::find(node, scope),
         endpoints,
         problems: not_stored.into_iter().chain(node_problems(node, &desired)).collect(),
@@ -62,14 +59,25 @@ pub(crate) fn observe(node: &Node, scope: Option<&mut Scope>) -> NodeReport {
     report
 }
 
-/// Puts the last measurement into the reports of all volumes. Returns true if one has changed.
-pub(crate) fn update_allocated(node: &Node, reports: &mut [VolumeReport]) -> bool {
-    let mut has_changed = false;
-    for report in reports {
-        let bytes = allocated(node, report.id);
-        has_changed |= std::mem::replace(&mut report.allocated, bytes) != bytes;
+/// Puts the last measurement into a report that has all volumes. Returns true if the report has changed.
+pub(crate) fn update_usage(node: &Node, desired: &DesiredNode, report: &mut NodeReport) -> bool {
+    let space_of = |it: &DesiredVolume| Some((it.id, node.pools.usage().space_of(&it.pool, it.id)?));
+    let mut has_changed = update(&mut report.space, desired.volumes.iter().filter_map(space_of).collect());
+    for volume in &mut report.volumes {
+        has_changed |= update(&mut volume.allocated, allocated(node, volume.id));
     }
     has_changed
+}
+
+/// Puts the replicas and keys that the desired state omits into a report. Returns true if it has changed.
+pub(crate) fn update_unlisted(node: &Node, desired: &DesiredNode, report: &mut NodeReport) -> bool {
+    let has_changed = update(&mut report.unlisted, replication::unlisted(&node.pools, desired));
+    update(&mut report.unlisted_keys, unlisted_keys(node, desired)) || has_changed
+}
+
+/// Sets a field. Returns true if it has changed.
+fn update<T: PartialEq>(field: &mut T, value: T) -> bool {
+    std::mem::replace(field, value) != *field
 }
 
 /// Compares a keyed pass with a whole one: no entry outside `scope` needs a job, has an outdated path, or has

@@ -30,6 +30,8 @@ pub struct SpaceCounts {
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     measured_at: Option<Instant>,
+    /// Number of measurements and recounts so far.
+    version: u64,
     /// Time of the next poll, while `space` is provisional.
     recount_at: Option<Instant>,
     pools: BTreeMap<String, Sample>,
@@ -116,6 +118,7 @@ impl Usage {
 
     /// Takes the count of each pool. A large change is counted in the background, for a later call.
     fn fetch_counts(&mut self, now: Instant, pools: &[(String, PoolClient)], desired: &DesiredNode) {
+        self.version += 1;
         let sources = desired.volumes.iter().filter_map(|volume| match volume.content {
             Content::SnapshotOf(source) => Some((volume.id, source)),
             Content::Imported { .. } => Some((volume.id, volume.id)),
@@ -134,6 +137,11 @@ impl Usage {
         self.space = pools.iter().map(of_pool).collect();
         self.recount_at =
             pools.iter().any(|(_, pool)| pool.is_space_provisional()).then(|| now + RECOUNT_POLL);
+    }
+
+    /// Number that changes with every measurement. The end of any job causes one.
+    pub(crate) fn version(&self) -> u64 {
+        self.version
     }
 
     /// Space of all volumes and snapshots of a pool.
