@@ -65,10 +65,8 @@ impl Reconciler {
             wake_at =
                 node.exports.reservations().tick(node.handle.now()).map_or(wake_at, |at| at.min(wake_at));
             let is_idle = !self.publish(&mut agenda, scope) && self.last_report.borrow().settled;
-            if is_whole {
-                last_rest = None;
-            }
-            let rest = last_rest.get_or_insert_with(|| self.begin_rest());
+            let ended_rest = last_rest.take_if(|_| is_whole);
+            let rest = last_rest.get_or_insert_with(|| self.begin_rest(ended_rest.as_ref()));
             rest.resume(wake_at, is_idle);
             if node.stopped.get() && running.is_empty() {
                 return;
@@ -124,10 +122,10 @@ impl Reconciler {
     }
 
     /// Begins the rest that follows a whole pass.
-    fn begin_rest(&self) -> Rest {
+    fn begin_rest(&self, last: Option<&Rest>) -> Rest {
         let report = self.last_report.borrow();
         let volumes = u32::try_from(report.volumes.len()).unwrap_or(u32::MAX);
-        Rest::begin(&self.node, &report, self.rest_per_volume.saturating_mul(volumes))
+        Rest::begin(&self.node, &report, self.rest_per_volume.saturating_mul(volumes), last)
     }
 
     /// Ends a pass. Returns true if the report has changed.

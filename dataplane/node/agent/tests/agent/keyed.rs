@@ -84,3 +84,26 @@ fn a_stream_of_changes_does_not_put_off_the_sweep() {
         assert_eq!(agent.report().volumes[0].refused_host.as_deref(), Some("stranger"));
     });
 }
+
+#[test]
+fn a_quiet_node_visits_its_snapshots_rarely_and_still_reports_a_refused_host() {
+    run(3, |handle| async move {
+        let node = Node::with_disk("/disk", 256 * MIB);
+        let agent = node.start_with(&handle, large()).await;
+        let mut state = DesiredNode { volumes: vec![thin(1)], ..desired(1) };
+        agent.apply(state.clone()).await.unwrap();
+        settled(&handle, &agent).await;
+        state.volumes.extend((2..22).map(|number| snapshot(number, 1)));
+        state.revision.index += 1;
+        agent.apply(state).await.unwrap();
+        settled(&handle, &agent).await;
+        handle.sleep(Duration::from_secs(120)).await;
+        node.visits.set(0);
+        handle.sleep(Duration::from_secs(60)).await;
+        // Two or three sweeps visit 21 entries each, and ten passes visit the volume.
+        assert!((21..100).contains(&node.visits.get()), "{} visits", node.visits.get());
+        node.refused.borrow_mut().insert(volume_id(1), "stranger".to_owned());
+        handle.sleep(Duration::from_millis(6100)).await;
+        assert_eq!(agent.report().volumes[0].refused_host.as_deref(), Some("stranger"));
+    });
+}
