@@ -265,7 +265,8 @@ impl Tls {
         else {
             unreachable!("only a handshake that waits has a step to take")
         };
-        if handshake.is_short() {
+        // Any host with a key can make a pair secret, and must not fill the reactor's time with hellos.
+        if handshake.is_short() && matches!(self.lane, Lane::Known) {
             self.state = State::Computing(Offloaded::ready(handshake.step()));
             return;
         }

@@ -110,7 +110,7 @@ fn a_silent_node_holds_up_only_its_own_links_and_they_do_not_count_as_queued() {
     });
 }
 
-/// Only a TLS handshake has a key exchange, and only its steps run on helper threads.
+/// Only a TLS handshake has a key exchange, and only its steps run on the helper threads of a client.
 #[test]
 fn links_make_one_key_exchange_for_each_connection() {
     play(async |scene| {
@@ -134,8 +134,32 @@ fn links_make_one_key_exchange_for_each_connection() {
             counts.push([scene.client, scene.nodes[0]].map(jobs));
         }
         // Each of the two handshakes takes two steps at each end, or up to five if its records come apart.
-        assert!(counts[0].iter().all(|steps| (4..=10).contains(steps)), "{counts:?}");
+        assert!((4..=10).contains(&counts[0][0]), "{counts:?}");
+        // Streams that come before their connection's first link are strangers, and take two steps each.
+        // That holds for eleven admin queues, and for up to eleven I/O queues.
+        assert!((4 + 22..=10 + 44).contains(&counts[0][1]), "{counts:?}");
+        assert_eq!(scene.world.offloaded(scene.nodes[0], Lane::Known), 0);
         assert_eq!((links.len(), counts[2]), (36, counts[0]));
+    });
+}
+
+#[test]
+fn a_first_link_whose_key_is_missing_holds_up_no_other_and_gets_nothing_from_their_keys() {
+    play(async |scene| {
+        let [early, first, second] = [0, 1, 2].map(|number| replica(number, address(0)));
+        export(&scene.targets[0], &first, ram());
+        export(&scene.targets[0], &second, ram());
+        let reach = |replica: &RemoteReplica| open(scene.handle.clone(), replica.clone());
+        let links = scene.within(100, futures::future::join_all([&early, &first, &second].map(reach))).await;
+        let errors: Vec<_> = links.iter().map(|link| link.as_ref().err()).collect();
+        assert_eq!(errors, [Some(&CallError::NotReady), None, None]);
+        // The connections now have pair secrets, so the remaining handshakes are short.
+        let steps = scene.world.offloaded(scene.client, Lane::Known);
+        export(&scene.targets[0], &early, ram());
+        let borrowed = RemoteReplica { secret: first.secret, ..early.clone() };
+        assert_eq!(scene.within(100, reach(&borrowed)).await.err(), Some(CallError::NotReady));
+        assert_eq!(scene.within(100, reach(&early)).await.err(), None);
+        assert_eq!(scene.world.offloaded(scene.client, Lane::Known), steps);
     });
 }
 
