@@ -9,8 +9,9 @@ use crate::{NodeReport, former_indexes};
 impl NodeReport {
     /// Makes this report equal to `newer`, and copies only the volumes that differ.
     ///
-    /// Returns the partial report: `newer` without the volumes and the space that are unchanged. Returns
-    /// `None` if merging a partial report would not give `newer`, because a merge removes nothing.
+    /// Returns the partial report: the volumes that have changed with their space, and any other space that
+    /// has changed. Returns `None` if merging a partial report would not give `newer`, because a merge
+    /// removes nothing.
     pub fn catch_up(&mut self, newer: &Self) -> Option<Self> {
         let former =
             former_indexes(self.volumes.iter().map(|it| it.id), newer.volumes.iter().map(|it| it.id));
@@ -27,11 +28,13 @@ impl NodeReport {
             if at.is_none() || *known != *new {
                 known.clone_from(new);
                 partial.volumes.push(new.clone());
+                // The leader forgets the space of a deleted volume. After a restore, only its entry changes.
+                partial.space.extend(newer.space.get(&new.id).map(|measured| (new.id, *measured)));
             }
         }
         if space != newer.space {
             let changed = newer.space.iter().filter(|(id, new)| space.get(*id) != Some(*new));
-            partial.space = changed.map(|(id, new)| (*id, *new)).collect();
+            partial.space.extend(changed.map(|(id, new)| (*id, *new)));
             space.clone_from(&newer.space);
         }
         *self = Self { volumes, space, ..newer.without_entries() };
@@ -40,12 +43,14 @@ impl NodeReport {
     }
 
     /// True if `newer` has every id of the lists that the leader merges, apart from the volumes. The RDMA
-    /// endpoints must be the same, because the wire repeats them in each volume.
+    /// endpoints must be the same, because the wire repeats them in each volume. So must the incarnation: a
+    /// recovered leader may have dropped entries of the former one that it has learned of since.
     fn can_merge_lists(&self, newer: &Self) -> bool {
         let deleted: BTreeSet<VolumeId> = newer.deleted.iter().map(|it| it.id).collect();
         let trash: BTreeSet<VolumeId> = newer.trash.iter().map(|it| it.id).collect();
         let mut measured = newer.space.keys();
         self.rdma_endpoints == newer.rdma_endpoints
+            && self.revision.incarnation == newer.revision.incarnation
             && self.deleted.iter().all(|it| deleted.contains(&it.id))
             && self.trash.iter().all(|it| trash.contains(&it.id))
             && self.reservations.keys().all(|id| newer.reservations.contains_key(id))

@@ -116,9 +116,26 @@ mod tests {
         assert_eq!(send(&mut sent, &report(2..100)), (true, 98, 98));
         let mut grown = report(1..100);
         assert_eq!(send(&mut sent, &grown), (false, 1, 1));
-        grown.volumes[50].size *= 2;
-        assert_eq!(send(&mut sent, &grown), (false, 1, 0));
+        grown.space.insert(grown.volumes[50].id, SpaceReport { charged: 1, ..SpaceReport::default() });
+        assert_eq!(send(&mut sent, &grown), (false, 0, 1));
         assert_eq!(send(&mut sent, &grown), (false, 0, 0));
+    }
+
+    #[test]
+    fn a_volume_that_is_restored_before_its_deletion_arrives_is_sent_with_its_space() {
+        let (mut sent, mut report) = (session(), report(1..10));
+        assert!(send(&mut sent, &report).0);
+        report.volumes[3].generation = Generation(3);
+        assert_eq!(send(&mut sent, &report), (false, 1, 1));
+    }
+
+    #[test]
+    fn the_first_report_about_a_new_incarnation_is_whole() {
+        let (mut sent, mut report) = (session(), report(1..10));
+        assert!(send(&mut sent, &report).0);
+        report.revision.incarnation += 1;
+        assert_eq!(send(&mut sent, &report), (true, 9, 9));
+        assert_eq!(send(&mut sent, &report), (false, 0, 0));
     }
 
     #[test]
