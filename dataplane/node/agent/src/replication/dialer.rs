@@ -67,7 +67,7 @@ impl Dialer for NodeDialer {
     fn is_down(&self, replica: ReplicaId) -> bool {
         let volume = self.spec.borrow();
         let node = ReplicaSpec::of(&volume).and_then(|spec| spec.node_of(replica));
-        node.is_some_and(|node| self.verdicts.is_down(node))
+        node.is_some_and(|node| self.verdicts.is_down(node, &volume))
     }
 
     fn is_queued(&self) -> bool {

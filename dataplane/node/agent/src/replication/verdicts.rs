@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use basalt_clock::Instant;
-use basalt_desired::DesiredNode;
-use basalt_ids::VolumeId;
+use basalt_desired::{DesiredNode, DesiredVolume};
+use basalt_ids::{Epoch, VolumeId};
 use basalt_reactor::Handle;
 use basalt_replica_wire::{Call, CallError, Link, LocalFuture};
 
@@ -26,17 +26,27 @@ type Dial = LocalFuture<Result<Rc<dyn Link>, CallError>>;
 /// Verdicts of this node on its peers.
 pub(super) struct Verdicts {
     handle: Handle,
-    /// Time at which each verdict lapses, by the name of its node.
-    ends: RefCell<BTreeMap<String, Instant>>,
+    /// Verdicts by the name of their node.
+    nodes: RefCell<BTreeMap<String, Verdict>>,
+}
+
+struct Verdict {
+    end: Instant,
+    /// Epochs of the volumes when the node last lost a silent target. The verdict holds for no later one: the
+    /// node may be back by then, and a standby has no dial that would show it.
+    epochs: BTreeMap<VolumeId, Epoch>,
 }
 
 impl Verdicts {
     pub(super) fn new(handle: &Handle) -> Self {
-        Self { handle: handle.clone(), ends: RefCell::default() }
+        Self { handle: handle.clone(), nodes: RefCell::default() }
     }
 
-    pub(super) fn is_down(&self, node: &str) -> bool {
-        self.ends.borrow().get(node).is_some_and(|end| self.handle.now() < *end)
+    /// True if the mirror of a volume need not wait for a node.
+    pub(super) fn is_down(&self, node: &str, volume: &DesiredVolume) -> bool {
+        self.nodes.borrow().get(node).is_some_and(|verdict| {
+            self.handle.now() < verdict.end && verdict.epochs.get(&volume.id) == Some(&volume.epoch)
+        })
     }
 
     /// Judges the nodes from which a new desired state takes a silent target, and tells the mirrors.
@@ -59,16 +69,24 @@ impl Verdicts {
             };
             paths.values().filter_map(|path| path.with_spec(heard)).any(|at| now < at + Call::LEASE)
         };
-        let mut nodes: BTreeSet<String> = ReplicaSpec::of_volumes(desired).filter_map(deposed).collect();
-        nodes.retain(|node| !self.is_down(node) && !renews(node.as_str()));
-        if nodes.is_empty() {
-            return;
-        }
-        tracing::info!(?nodes, "silent nodes have lost their targets; mirrors stop waiting for them");
-        self.ends.borrow_mut().retain(|_, end| now < *end);
-        self.ends.borrow_mut().extend(nodes.into_iter().map(|node| (node, now + VERDICT_LASTS)));
-        for mirror in paths.values().filter_map(Path::mirror) {
-            mirror.apply_verdicts();
+        let epochs = || -> BTreeMap<VolumeId, Epoch> {
+            ReplicaSpec::of_volumes(desired).map(|spec| (spec.volume.id, spec.volume.epoch)).collect()
+        };
+        self.nodes.borrow_mut().retain(|_, verdict| now < verdict.end);
+        let nodes: BTreeSet<String> = ReplicaSpec::of_volumes(desired).filter_map(deposed).collect();
+        for node in nodes {
+            if let Some(verdict) = self.nodes.borrow_mut().get_mut(&node) {
+                verdict.epochs = epochs();
+                continue;
+            }
+            if renews(node.as_str()) {
+                continue;
+            }
+            tracing::info!(%node, "a silent node has lost its targets; mirrors stop waiting for it");
+            self.nodes.borrow_mut().insert(node, Verdict { end: now + VERDICT_LASTS, epochs: epochs() });
+            for mirror in paths.values().filter_map(Path::mirror) {
+                mirror.apply_verdicts();
+            }
         }
     }
 
@@ -78,7 +96,7 @@ impl Verdicts {
         Box::pin(async move {
             let outcome = dial.await;
             if matches!(outcome, Ok(_) | Err(CallError::NotReady)) {
-                this.ends.borrow_mut().remove(&node);
+                this.nodes.borrow_mut().remove(&node);
             }
             outcome
         })

@@ -77,6 +77,23 @@ fn a_takeover_skips_the_wait_for_the_former_target_only_if_that_was_silent() {
 }
 
 #[test]
+fn a_verdict_on_a_node_that_has_returned_does_not_shorten_a_later_move() {
+    let mut cluster = Cluster::new().serve(3);
+    cluster.write(0, 1).unwrap();
+    cluster.kill(0);
+    cluster.until(|cluster| is_silent(cluster, 1) && is_silent(cluster, 2));
+    cluster.move_to(1);
+    cluster.start(0);
+    cluster.rebuild(0);
+    // Node 2 has judged node 0, and has not dialed it since.
+    let cut = cluster.world.now();
+    cluster.isolate(0);
+    cluster.move_to(2);
+    let pause = cluster.world.now().since(cut);
+    assert!(pause > Duration::from_millis(2500), "{pause:?}");
+}
+
+#[test]
 fn a_target_that_loses_a_member_finds_out_whether_its_host_is_gone_too() {
     for host_is_cut in [false, true] {
         let mut cluster = Cluster::new().serve(2);
