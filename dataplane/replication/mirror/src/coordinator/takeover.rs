@@ -35,7 +35,6 @@ use basalt_replica_wire::{CallError, Raised, Regions};
 use futures::future::join_all;
 
 use super::session::OpenSession;
-use super::verdict::VERDICT_GRACE;
 use super::{Coordinator, RETRY_FIRST, RETRY_MAX, unless};
 use crate::chunk_log::ChunkLog;
 use crate::chunk_map::ChunkMap;
@@ -184,7 +183,7 @@ impl Coordinator {
             fences.iter().filter(|(_, fence)| matches!(fence, Fence::Pending)).map(|(id, _)| *id).collect()
         };
         while silent().into_iter().any(|id| self.setup.dialer.is_down(id)) {
-            self.handle.sleep(VERDICT_GRACE).await;
+            self.grace().await;
             let may_drop = has_all_writes() || planted!("mirror-verdict-overrules-intact-member");
             if may_drop && silent().into_iter().all(|id| self.is_down(id)) {
                 mark!("mirror-verdict-ends-wait");

@@ -10,11 +10,13 @@ use std::time::Duration;
 use basalt_ids::ReplicaId;
 use basalt_replica_wire::Call;
 
-use super::Coordinator;
 use super::session::OpenSession;
+use super::{Coordinator, unless};
 
 /// Time in which a replica can still disprove the verdict on its node.
-pub(super) const VERDICT_GRACE: Duration = Duration::from_millis(100);
+const GRACE: Duration = Duration::from_millis(100);
+/// Number of ticks in which that time is counted.
+const GRACE_TICKS: u32 = 4;
 
 impl Coordinator {
     /// Probes each replica that has a session and whose node is down.
@@ -30,9 +32,17 @@ impl Coordinator {
         self.setup.dialer.is_down(replica) && !self.setup.dialer.is_slow(replica)
     }
 
+    /// Sleeps while a replica can disprove a verdict. A pause of this process counts as one tick, because the
+    /// answer may be waiting here.
+    pub(super) async fn grace(&self) {
+        for _ in 0..GRACE_TICKS {
+            self.handle.sleep(GRACE / GRACE_TICKS).await;
+        }
+    }
+
     /// Ends a session unless its replica answers a call that needs no disk.
     async fn probe(self: Rc<Self>, session: Rc<OpenSession>) {
-        let answer = self.handle.timeout(VERDICT_GRACE, session.try_call(Call::Lease)).await;
+        let answer = unless(self.grace(), session.try_call(Call::Lease)).await;
         if answer.is_none() && self.is_down(session.replica) {
             self.shared.fail_unless_last(&session.peer, "the replica's node is down");
         }

@@ -41,6 +41,20 @@ fn a_takeover_waits_for_a_slow_node_in_spite_of_a_verdict() {
 }
 
 #[test]
+fn a_pause_of_the_target_does_not_use_up_the_time_to_disprove_a_verdict() {
+    serving(async |rig| {
+        rig.drop_member(2).await;
+        rig.down.set(Some(ReplicaId(3)));
+        rig.dial_wait.set((SECOND / 20, false));
+        rig.start();
+        rig.sleep(SECOND / 50).await;
+        rig.world.advance_to(rig.world.now() + SECOND / 3);
+        rig.until(|| rig.report().phase == MirrorPhase::Serving).await;
+        assert_eq!(rig.members(), [1, 3]);
+    });
+}
+
+#[test]
 fn a_takeover_waits_for_the_only_intact_cache_in_spite_of_a_verdict() {
     serving(async |rig| {
         rig.write(0..1, 1).await;
