@@ -366,7 +366,8 @@ impl Inner {
                 this.leave_pair();
             }
         };
-        let seat = Seat::take(&self.handle, pair, ticket, check).ok_or(CallError::NotReady)?;
+        let group = (self.pool.id(), self.reads_only());
+        let seat = Seat::take(&self.handle, pair, ticket, group, check).ok_or(CallError::NotReady)?;
         let grant = PairGrant { run: seat.run(), ended: Vec::new() };
         self.leave_pair();
         self.seat.replace(Some(seat));

@@ -5,17 +5,22 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::rc::{Rc, Weak};
 
 use basalt_clock::Instant;
+use basalt_ids::PoolId;
 use basalt_reactor::Handle;
 use basalt_replica_wire::{CallError, PairCall, PairGrant};
 
-/// Number of replicas that a renewal checks, in turn.
+/// Number of replicas that a renewal checks in turn, besides one of each [`Group`].
 const CHECKS_PER_RENEWAL: usize = 16;
 
 /// Pairs of a reactor by their ids. Each is kept alive by its seats.
 type Pairs = RefCell<BTreeMap<u64, Weak<Pair>>>;
+
+/// Sessions that a change of their pool ends together: the pool, and true if they only read.
+type Group = (PoolId, bool);
 
 /// Membership of a session in a pair. After its drop, renewals list its ticket as ended.
 pub(crate) struct Seat {
@@ -25,6 +30,7 @@ pub(crate) struct Seat {
 }
 
 struct Entry {
+    group: Group,
     /// Time of the last renewal that covered the session, once its mirror has left.
     last_grant: Cell<Option<Instant>>,
     /// Makes the checks of a lease, and drops the seat if they fail.
@@ -35,6 +41,8 @@ struct Pair {
     run: u64,
     granted: Cell<Instant>,
     entries: RefCell<BTreeMap<u64, Rc<Entry>>>,
+    /// Tickets of `entries` by their groups.
+    groups: RefCell<BTreeSet<(Group, u64)>>,
     /// Tickets that have ended and not yet left. `None` once they were too many: nothing is granted any more.
     ended: RefCell<Option<BTreeSet<u64>>>,
     /// Highest ticket that has left without having joined. Its `Join` may still arrive.
@@ -47,7 +55,13 @@ struct Pair {
 
 impl Seat {
     /// Adds a session to a pair. `None` if the pair has ended, or the ticket is not new.
-    pub(crate) fn take(handle: &Handle, id: u64, ticket: u64, check: impl Fn() + 'static) -> Option<Self> {
+    pub(crate) fn take(
+        handle: &Handle,
+        id: u64,
+        ticket: u64,
+        group: Group,
+        check: impl Fn() + 'static,
+    ) -> Option<Self> {
         let table: Rc<Pairs> = handle.singleton(Rc::default);
         let found = table.borrow().get(&id).and_then(Weak::upgrade);
         let pair = found.unwrap_or_else(|| {
@@ -55,6 +69,7 @@ impl Seat {
                 run: handle.random_u64(),
                 granted: Cell::new(Instant::ORIGIN),
                 entries: RefCell::default(),
+                groups: RefCell::default(),
                 ended: RefCell::new(Some(BTreeSet::new())),
                 abandoned: Cell::new(0),
                 checked: Cell::new(0),
@@ -68,8 +83,9 @@ impl Seat {
         if has_ended || ticket <= pair.abandoned.get() || pair.entries.borrow().contains_key(&ticket) {
             return None;
         }
-        let entry = Rc::new(Entry { last_grant: Cell::new(None), check: Box::new(check) });
+        let entry = Rc::new(Entry { group, last_grant: Cell::new(None), check: Box::new(check) });
         pair.entries.borrow_mut().insert(ticket, Rc::clone(&entry));
+        pair.groups.borrow_mut().insert((group, ticket));
         Some(Self { pair, ticket, entry })
     }
 
@@ -85,7 +101,7 @@ impl Seat {
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        if self.pair.entries.borrow_mut().remove(&self.ticket).is_none() {
+        if self.pair.remove(self.ticket).is_none() {
             return;
         }
         let mut ended = self.pair.ended.borrow_mut();
@@ -100,11 +116,12 @@ impl Drop for Seat {
 pub(crate) fn renew(handle: &Handle, id: u64, left: &[u64]) -> Result<PairGrant, CallError> {
     let table: Rc<Pairs> = handle.singleton(Rc::default);
     let pair = table.borrow().get(&id).and_then(Weak::upgrade).ok_or(CallError::NoSession)?;
+    pair.check_groups();
     pair.check_next();
     let mut ended = pair.ended.borrow_mut();
     let ended = ended.as_mut().ok_or(CallError::NoSession)?;
     for ticket in left {
-        if let Some(entry) = pair.entries.borrow_mut().remove(ticket) {
+        if let Some(entry) = pair.remove(*ticket) {
             entry.last_grant.set(Some(pair.granted.get()));
         } else if !ended.remove(ticket) {
             pair.abandoned.update(|highest| highest.max(*ticket));
@@ -116,6 +133,26 @@ pub(crate) fn renew(handle: &Handle, id: u64, left: &[u64]) -> Result<PairGrant,
 }
 
 impl Pair {
+    fn remove(&self, ticket: u64) -> Option<Rc<Entry>> {
+        let entry = self.entries.borrow_mut().remove(&ticket)?;
+        self.groups.borrow_mut().remove(&(entry.group, ticket));
+        Some(entry)
+    }
+
+    /// Checks the sessions of each group, the oldest first, until one passes.
+    fn check_groups(&self) {
+        let mut next = self.groups.borrow().first().copied();
+        while let Some((group, ticket)) = next {
+            let entry = self.entries.borrow().get(&ticket).cloned();
+            if let Some(entry) = entry {
+                (entry.check)();
+            }
+            let has_passed = self.entries.borrow().contains_key(&ticket);
+            let done = (group, if has_passed { u64::MAX } else { ticket });
+            next = self.groups.borrow().range((Excluded(done), Unbounded)).next().copied();
+        }
+    }
+
     fn check_next(&self) {
         let due: Vec<_> = {
             let (entries, first) = (self.entries.borrow(), self.checked.get().wrapping_add(1));

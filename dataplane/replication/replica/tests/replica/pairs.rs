@@ -1,6 +1,8 @@
 //! Leases of pairs. Member 1 is fenced or left, while member 2 keeps the pair alive.
 
-use basalt_bdev::BlockSize;
+use std::sync::Arc;
+
+use basalt_bdev::{BlockDevice, BlockSize, Condition};
 use basalt_ids::ReplicaId;
 use basalt_reactor::Handle;
 use basalt_replica::Member;
@@ -96,6 +98,27 @@ fn a_pair_that_was_forgotten_is_refused_and_then_has_another_run() {
         assert_eq!(other.call(session(2, 1), Call::Release).await, DONE);
         assert_eq!(renew(&other, &[]).await, Err(CallError::NoSession));
         assert_ne!(join(&other, 4).await.unwrap(), former);
+    });
+}
+
+#[test]
+fn the_next_renewal_lists_all_sessions_on_a_pool_that_has_lost_writes() {
+    run(3, |handle| async move {
+        let disk: Arc<dyn BlockDevice> = ram(64 * MIB);
+        let node = Node::create(&handle, Arc::clone(&disk)).await;
+        let (pool, mut members) = (node.pool.client(), Vec::new());
+        for (number, ticket) in (2..22).zip(1..) {
+            node.pool.create_volume(thin(number, MIB)).await.unwrap();
+            let opened = Member::open(&handle, &pool, volume_id(number), ReplicaId(2), BlockSize::B512).await;
+            let member = opened.unwrap();
+            member.note_issued(session(ISSUED, 0).epoch);
+            member.call(session(2, 1), Call::RaiseEpoch).await.unwrap();
+            join(&member, ticket).await.unwrap();
+            members.push(member);
+        }
+        assert_eq!(renew(&members[0], &[]).await, Ok(vec![]));
+        disk.info().set_condition(Condition::WritesLost("a flush failed".into()));
+        assert_eq!(renew(&members[0], &[]).await, Ok(Vec::from_iter(1..=20)));
     });
 }
 
