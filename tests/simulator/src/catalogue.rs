@@ -105,10 +105,17 @@ pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
     ("lvol-stale-page-loaded", FOUND_BY_CHECKSUMS),
     ("lvol-unshared-before-commit", FOUND_BY_CRASHES),
     ("lvol-zeroes-over-data", FOUND_BY_SYNCS),
+    ("member-pair-hides-failed-pool", FOUND_BY_PAIRS),
+    ("member-pair-hides-silent-mirror", FOUND_BY_PAIRS),
+    ("member-pair-omits-ended", FOUND_BY_PAIRS),
+    ("mirror-pair-covers-before-join", FOUND_BY_PAIRS),
+    ("mirror-pair-ignores-run", FOUND_BY_PAIRS),
+    ("mirror-pair-keeps-ended", FOUND_BY_PAIRS),
 ];
 
 const FOUND_BY_MOVES: &str = "seeds move too few chunks; the tests of dataplane/block/lvol find it";
 const FOUND_BY_CHUNKS: &str = "seeds meet it too seldom; the tests of chunks in dataplane/block/lvol find it";
+const FOUND_BY_PAIRS: &str = "no seed aims at it; the tests of pairs in dataplane/replication find it";
 const FOUND_BY_SYNCS: &str = "no seed aims at it; the tests of syncs in dataplane/block/lvol find it";
 const FOUND_BY_CHECKSUMS: &str = "its disks are too small; the tests of dataplane/block/lvol find it";
 const FOUND_BY_CRASHES: &str = "seeds meet it too seldom; the crash states of dataplane/block/lvol find it";

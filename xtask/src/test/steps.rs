@@ -420,6 +420,8 @@ fn optimised() -> Result<Vec<Step>> {
     let simulator = "cargo run --locked --profile=sim --package=basalt-simulator --";
     let pools = "cargo test --locked --profile=sim --package=basalt-lvol --test=integration -- --nocapture";
     let agent = "cargo test --locked --profile=sim --package=basalt-agent --test=agent -- --nocapture";
+    let pairs = "cargo test --locked --profile=sim --package=basalt-mirror --package=basalt-replica --tests";
+    let [pool_bugs, pair_bugs] = [pools, pairs].map(|tests| format!("{tests} every_planted_bug_is_found"));
     let counts = format!("{agent} --test-threads=1 --ignored counts::");
     let crash_effort = [
         ("BASALT_CRASH_SEEDS", simulate::CRASH_WORKLOADS),
@@ -465,7 +467,7 @@ fn optimised() -> Result<Vec<Step>> {
         Step::new(
             "planted",
             "every planted bug is found",
-            commands(&[&format!("{simulator} planted"), &format!("{pools} every_planted_bug_is_found")]),
+            commands(&[&format!("{simulator} planted"), &pool_bugs, &pair_bugs]),
         )
         .affected_by(Inputs::Packages(&["basalt-simulator", "basalt-lvol"])),
     ];

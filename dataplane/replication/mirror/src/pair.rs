@@ -77,6 +77,9 @@ impl Seat {
         let pair = Pair::of(handle, link.pair_route()?);
         let ticket = pair.last_ticket.get() + 1;
         pair.last_ticket.set(ticket);
+        if planted!("mirror-pair-covers-before-join") {
+            lease.follow(Some(Arc::clone(&pair.end)));
+        }
         let (link, lease, mirror) = (Rc::clone(link), Arc::clone(lease), Arc::clone(mirror));
         pair.entries.borrow_mut().insert(ticket, Entry { link, lease, mirror, has_joined: false });
         Some(Self { pair, ticket })
@@ -160,7 +163,8 @@ impl Pair {
             Some(Ok(Reply::Pair(grant))) => {
                 if self.accepts(grant.run) {
                     self.left.borrow_mut().drain(..named);
-                    grant.ended.into_iter().for_each(|ticket| self.remove(ticket));
+                    let ended = grant.ended.into_iter().filter(|_| !planted!("mirror-pair-keeps-ended"));
+                    ended.for_each(|ticket| self.remove(ticket));
                     self.extend(handle, sent);
                 }
             }
@@ -180,7 +184,9 @@ impl Pair {
 
     /// True if an answer of `run` counts. A second run ends the pair: it knows nothing of the older sessions.
     fn accepts(&self, run: u64) -> bool {
-        if self.run.replace(Some(run)).is_some_and(|known| known != run) {
+        if self.run.replace(Some(run)).is_some_and(|known| known != run)
+            && !planted!("mirror-pair-ignores-run")
+        {
             self.dissolve();
         }
         self.state.get() != State::Ended

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::rc::{Rc, Weak};
 
-use basalt_clock::Instant;
+use basalt_clock::{Instant, planted};
 use basalt_ids::PoolId;
 use basalt_reactor::Handle;
 use basalt_replica_wire::{CallError, PairCall, PairGrant};
@@ -116,20 +116,23 @@ impl Drop for Seat {
 pub(crate) fn renew(handle: &Handle, id: u64, left: &[u64]) -> Result<PairGrant, CallError> {
     let table: Rc<Pairs> = handle.singleton(Rc::default);
     let pair = table.borrow().get(&id).and_then(Weak::upgrade).ok_or(CallError::NoSession)?;
-    pair.check_groups();
+    if !planted!("member-pair-hides-failed-pool") {
+        pair.check_groups();
+    }
     pair.check_next();
     let mut ended = pair.ended.borrow_mut();
     let ended = ended.as_mut().ok_or(CallError::NoSession)?;
     for ticket in left {
         if let Some(entry) = pair.remove(*ticket) {
-            entry.last_grant.set(Some(pair.granted.get()));
+            entry.last_grant.set((!planted!("member-pair-hides-silent-mirror")).then(|| pair.granted.get()));
         } else if !ended.remove(ticket) {
             pair.abandoned.update(|highest| highest.max(*ticket));
         }
     }
     // Read the clock afresh: the reactor's cached time may be from before the call was sent.
     pair.granted.set(handle.precise_now());
-    Ok(PairGrant { run: pair.run, ended: ended.iter().copied().collect() })
+    let listed = ended.iter().copied().filter(|_| !planted!("member-pair-omits-ended"));
+    Ok(PairGrant { run: pair.run, ended: listed.collect() })
 }
 
 impl Pair {

@@ -6,6 +6,7 @@ mod crashes;
 mod flushes;
 mod io;
 mod marks;
+mod pairs;
 mod rebuild;
 mod replica;
 mod rig;

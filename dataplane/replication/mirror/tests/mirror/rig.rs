@@ -17,6 +17,7 @@ use basalt_reactor::sim::{World, WorldOptions};
 use basalt_reactor::{Handle, Progress, Reactor, ReactorOptions, Task};
 use basalt_replica_wire::{CallError, Dialer, Link, LocalFuture, Session};
 
+use crate::pairs::Grantor;
 use crate::replica::{BLOCK, Fault, MemoryLink, Replica, State};
 
 /// Blocks of a region, and of the volume.
@@ -39,6 +40,8 @@ pub(crate) struct Rig {
     pub(crate) slow: Cell<Option<ReplicaId>>,
     /// Replica whose node is judged to be down.
     pub(crate) down: Cell<Option<ReplicaId>>,
+    /// Process that grants a pair for all replicas. Without one, links have no pairs.
+    pub(crate) grantor: RefCell<Option<Rc<Grantor>>>,
     /// Number of the dials that wait.
     waiting_dials: Rc<Cell<usize>>,
     replicas: [Replica; 3],
@@ -81,7 +84,7 @@ pub(crate) fn filled(blocks: impl IntoIterator<Item = u8>) -> Buffer {
 }
 
 impl Rig {
-    fn new(world: World, handles: [Handle; 2]) -> Self {
+    pub(crate) fn new(world: World, handles: [Handle; 2]) -> Self {
         let served_size = BLOCKS * BLOCK as u64;
         let device = Arc::new(MirrorDevice::new("volume", uuid::Uuid::nil(), BlockSize::B4096, served_size));
         let replica = |slot: u8| DesiredReplica {
@@ -119,6 +122,7 @@ impl Rig {
             dial_wait: Cell::default(),
             slow: Cell::default(),
             down: Cell::default(),
+            grantor: RefCell::default(),
             waiting_dials: Rc::default(),
             replicas: Default::default(),
             order: RefCell::new(order),
@@ -288,6 +292,7 @@ impl Dialer for Rig {
         let (handle, replica) = (self.handles[0].clone(), self.replicas[nth].clone());
         let link: Rc<dyn Link> =
             Rc::new(MemoryLink { handle, replica, session, device: self.devices.borrow().get(nth).cloned() });
+        let link = self.grantor.borrow().iter().fold(link, |link, grantor| grantor.wrap(nth + 1, link));
         let (wait, _) = self.dial_wait.get();
         if nth == 0 || wait.is_zero() {
             return Box::pin(ready(Ok(link)));

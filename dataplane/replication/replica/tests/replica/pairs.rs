@@ -132,3 +132,13 @@ fn nothing_is_granted_once_the_ended_sessions_do_not_fit() {
         assert_eq!(renew(&other, &[1]).await, Err(CallError::NoSession));
     });
 }
+
+#[cfg(basalt_planted)]
+#[test]
+fn every_planted_bug_is_found() {
+    crate::support::assert_found(&[
+        ("member-pair-hides-failed-pool", the_next_renewal_lists_all_sessions_on_a_pool_that_has_lost_writes),
+        ("member-pair-hides-silent-mirror", a_mirror_that_has_left_is_silent_in_a_live_pair),
+        ("member-pair-omits-ended", a_fence_waits_out_the_last_renewal_and_later_ones_list_the_session),
+    ]);
+}
