@@ -83,7 +83,7 @@ impl Job {
         if result != Err(IoError::Fenced) && !planted!("mirror-lease-checked-only-at-submit") {
             // Read the clock afresh: the process may have been paused since this reactor turn began.
             result = self
-                .wait(|replica_set| shared.has_authority(replica_set, handle.precise_now()))
+                .wait(|replica_set| self.queue.has_authority(replica_set, handle.precise_now()))
                 .await
                 .and(result);
         }
@@ -250,7 +250,7 @@ impl Job {
             self.hint(span, operation);
             self.mark(span).await?;
         }
-        self.wait(|replica_set| shared.has_authority(replica_set, self.queue.handle.now())).await?;
+        self.wait(|replica_set| self.queue.has_authority(replica_set, self.queue.handle.now())).await?;
         if self.queue.replica_set().phase == Phase::Serving { Ok(claim) } else { Err(IoError::Fenced) }
     }
 
@@ -331,8 +331,10 @@ impl Job {
         shared.wants_cache.store(!planted!("mirror-cached-write-not-recorded"), SeqCst);
         shared.wake_tasks.notify();
         let is_recorded = || shared.may_cache.load(SeqCst) || planted!("mirror-cached-write-not-recorded");
-        self.wait(|replica_set| is_recorded() && shared.has_authority(replica_set, self.queue.handle.now()))
-            .await
+        self.wait(|replica_set| {
+            is_recorded() && self.queue.has_authority(replica_set, self.queue.handle.now())
+        })
+        .await
     }
 
     /// Waits for an in-sync replica outside `refused`, as long as a join may still commit. An overdue request
@@ -424,8 +426,7 @@ impl Job {
                 return Some(Ok(()));
             }
             let now = self.queue.handle.now();
-            (self.is_overdue() && !self.shared().has_authority(replica_set, now))
-                .then_some(Err(IoError::Fenced))
+            (self.is_overdue() && !self.queue.has_authority(replica_set, now)).then_some(Err(IoError::Fenced))
         })
     }
 

@@ -1,7 +1,7 @@
 //! Expiry of leases, as all reactors read it.
 //!
-//! The renewal of a [pair](crate::pair) stores one time and touches no mirror. A request that finds its
-//! mirror's cached expiry in the past computes it again.
+//! The renewal of a [pair](crate::pair) stores one time and touches no mirror. Requests read that time
+//! through their queue's [`LeaseCopy`].
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
@@ -31,7 +31,7 @@ pub(crate) fn next_renewal(after: Instant) -> Instant {
 pub(crate) struct Lease(Mutex<Expiries>);
 
 /// Expiries in nanoseconds. The later one counts.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Expiries {
     own: u64,
     pair: Option<Arc<AtomicU64>>,
@@ -49,41 +49,62 @@ impl Lease {
         let mut expiries = lock(&self.0);
         expiries.own = expiries.own.max(expiry(sent));
     }
-
-    /// Follows the expiry of a pair, or of none. The lease keeps what the former pair has given it so far.
-    pub(crate) fn follow(&self, pair: Option<Arc<AtomicU64>>) {
-        let mut expiries = lock(&self.0);
-        *expiries = Expiries { own: expiries.latest(), pair };
-    }
 }
 
 /// Leases of the required replicas of a mirror.
 #[derive(Default)]
 pub(crate) struct RequiredLeases {
     leases: Mutex<Vec<Arc<Lease>>>,
-    /// Earliest expiry when it was last computed, in nanoseconds. Written only under the lock.
+    /// Earliest expiry when the leases were last replaced, in nanoseconds.
     end: AtomicU64,
+    /// Counter of the changes after which a [`LeaseCopy`] is stale.
+    changes: AtomicU64,
+}
+
+/// Copy of the required leases that one queue reads without a lock.
+#[derive(Default)]
+pub(crate) struct LeaseCopy {
+    changes: u64,
+    expiries: Vec<Expiries>,
 }
 
 impl RequiredLeases {
-    /// Replaces the leases, and returns the former cached expiry.
+    /// Replaces the leases, and returns the expiry that the former ones had when they were set.
     pub(crate) fn replace(&self, new: Vec<Arc<Lease>>) -> u64 {
         let mut leases = lock(&self.leases);
         *leases = new;
+        self.changes.fetch_add(1, SeqCst);
         self.end.swap(earliest(&leases), SeqCst)
     }
 
-    /// True if there are leases, and all are valid at `now`.
-    pub(crate) fn are_valid(&self, now: Instant) -> bool {
-        now.as_nanos() < self.end.load(SeqCst) || now.as_nanos() < self.refresh()
+    /// Has a lease of this mirror follow the expiry of a pair, or of none. It keeps what the former pair has
+    /// given it so far.
+    pub(crate) fn follow(&self, lease: &Lease, pair: Option<Arc<AtomicU64>>) {
+        let mut expiries = lock(&lease.0);
+        *expiries = Expiries { own: expiries.latest(), pair };
+        self.changes.fetch_add(1, SeqCst);
     }
 
-    #[cold]
-    fn refresh(&self) -> u64 {
-        let leases = lock(&self.leases);
-        let end = earliest(&leases);
-        self.end.store(end, SeqCst);
-        end
+    /// True if there are leases, and all are valid at `now`. This may take locks.
+    pub(crate) fn are_valid(&self, now: Instant) -> bool {
+        now.as_nanos() < self.end.load(SeqCst) || now.as_nanos() < earliest(&lock(&self.leases))
+    }
+
+    /// Answers as [`Self::are_valid`] does, but takes locks only if `copy` is stale.
+    pub(crate) fn are_valid_by(&self, copy: &mut LeaseCopy, now: Instant) -> bool {
+        if now.as_nanos() < self.end.load(SeqCst) {
+            return true;
+        }
+        loop {
+            let end = copy.expiries.iter().map(Expiries::latest).min().unwrap_or(0);
+            // The counter is read last: it changes before a pair stores an expiry that leaves a session out.
+            let changes = self.changes.load(SeqCst);
+            if changes == copy.changes {
+                return now.as_nanos() < end;
+            }
+            let expiries = lock(&self.leases).iter().map(|lease| lock(&lease.0).clone()).collect();
+            *copy = LeaseCopy { changes, expiries };
+        }
     }
 }
 
@@ -103,14 +124,32 @@ mod tests {
     fn a_lease_has_the_renewals_of_a_pair_only_until_it_leaves() {
         let (lease, pair) = (Arc::<Lease>::default(), Arc::new(AtomicU64::new(10)));
         let required = RequiredLeases::default();
-        let is_valid = |nanos| required.are_valid(Instant::from_nanos(nanos));
+        let mut copy = LeaseCopy::default();
+        let mut is_valid = |nanos| {
+            let now = Instant::from_nanos(nanos);
+            assert_eq!(required.are_valid_by(&mut copy, now), required.are_valid(now));
+            required.are_valid(now)
+        };
         required.replace(vec![Arc::clone(&lease)]);
         assert!(!is_valid(0));
-        lease.follow(Some(Arc::clone(&pair)));
+        required.follow(&lease, Some(Arc::clone(&pair)));
         assert!(is_valid(9) && !is_valid(10));
         pair.store(20, SeqCst);
-        lease.follow(None);
+        required.follow(&lease, None);
         pair.store(30, SeqCst);
         assert!(is_valid(19) && !is_valid(20));
+    }
+
+    #[test]
+    fn a_copy_sees_the_renewal_of_a_pair_without_a_lock() {
+        let (lease, pair) = (Arc::<Lease>::default(), Arc::new(AtomicU64::new(10)));
+        let (required, mut copy) = (RequiredLeases::default(), LeaseCopy::default());
+        required.replace(vec![Arc::clone(&lease)]);
+        required.follow(&lease, Some(Arc::clone(&pair)));
+        assert!(required.are_valid_by(&mut copy, Instant::from_nanos(9)));
+        // Whoever took the lock would find no lease.
+        lock(&required.leases).clear();
+        pair.store(20, SeqCst);
+        assert!(required.are_valid_by(&mut copy, Instant::from_nanos(19)));
     }
 }

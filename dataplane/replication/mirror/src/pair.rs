@@ -78,7 +78,7 @@ impl Seat {
         let ticket = pair.last_ticket.get() + 1;
         pair.last_ticket.set(ticket);
         if planted!("mirror-pair-covers-before-join") {
-            lease.follow(Some(Arc::clone(&pair.end)));
+            mirror.leases.follow(lease, Some(Arc::clone(&pair.end)));
         }
         let (link, lease, mirror) = (Rc::clone(link), Arc::clone(lease), Arc::clone(mirror));
         pair.entries.borrow_mut().insert(ticket, Entry { link, lease, mirror, has_joined: false });
@@ -96,7 +96,7 @@ impl Seat {
             && let Some(entry) = self.pair.entries.borrow_mut().get_mut(&self.ticket)
         {
             entry.has_joined = true;
-            entry.lease.follow(Some(Arc::clone(&self.pair.end)));
+            entry.mirror.leases.follow(&entry.lease, Some(Arc::clone(&self.pair.end)));
         }
     }
 
@@ -239,7 +239,7 @@ impl Pair {
 
 impl Entry {
     fn leave(self) {
-        self.lease.follow(None);
+        self.mirror.leases.follow(&self.lease, None);
         self.mirror.wake_tasks.notify();
     }
 }

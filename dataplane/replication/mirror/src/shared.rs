@@ -1,7 +1,7 @@
 //! State of one mirror that its coordinator and the queues of all reactors share.
 //!
-//! Requests read atomics only, except when the cached expiry of the leases has passed. A queue keeps a copy
-//! of the [`View`], and takes its mutex only after a change.
+//! Requests read atomics only. A queue keeps copies of the [`View`] and of the leases, and takes their
+//! mutexes only after a change.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -109,6 +109,12 @@ impl View {
     }
 }
 
+/// True if a mirror with this replica set [has authority](Shared::has_authority).
+pub(crate) fn gives_authority(replica_set: ReplicaSet, has_leases: bool) -> bool {
+    let has_all_required = replica_set.has_all_required() || planted!("mirror-acknowledge-before-commit");
+    has_all_required && (has_leases || planted!("mirror-lease-never-expires"))
+}
+
 /// State that all reactors share. Requests use the geometry and the bitmaps only under the range lock, and
 /// growth locks the whole volume.
 pub(crate) struct Shared {
@@ -211,8 +217,7 @@ impl Shared {
     /// True if the mirror may serve at `now`: every required replica has a session and a valid lease. Then no
     /// successor can be serving, and any successor will find all that the live replicas have.
     pub(crate) fn has_authority(&self, replica_set: ReplicaSet, now: Instant) -> bool {
-        let has_all_required = replica_set.has_all_required() || planted!("mirror-acknowledge-before-commit");
-        has_all_required && (self.leases.are_valid(now) || planted!("mirror-lease-never-expires"))
+        gives_authority(replica_set, self.leases.are_valid(now))
     }
 
     pub(crate) fn view(&self) -> MutexGuard<'_, View> {
