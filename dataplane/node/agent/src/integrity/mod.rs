@@ -43,6 +43,9 @@ const ENABLING_MAX: usize = 1;
 const COUNTING_MAX: usize = 8;
 /// Copies that are settled at a time; further ones wait.
 const SETTLING_MAX: usize = 4;
+/// Scrub records that are stored at a time; further ones wait. Each checkpoint captures the whole pool, so
+/// many records must share one.
+const STORING_MAX: usize = 256;
 /// Full scrubs that run at a time; further ones wait.
 const SCRUBBING_MAX: usize = 1;
 /// Least time between two refreshes of the reports. Each change of a report is a raft command.
@@ -68,6 +71,7 @@ struct Shared {
     enabling: Slots,
     counting: Slots,
     settling: Slots,
+    storing: Slots,
     scrubbing: Slots,
 }
 
@@ -111,6 +115,7 @@ impl Integrity {
             enabling: Slots::new(ENABLING_MAX),
             counting: Slots::new(COUNTING_MAX),
             settling: Slots::new(SETTLING_MAX),
+            storing: Slots::new(STORING_MAX),
             scrubbing: Slots::new(SCRUBBING_MAX),
         };
         Self {

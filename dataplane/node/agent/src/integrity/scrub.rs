@@ -134,11 +134,11 @@ impl Scrubs<'_> {
     async fn settle(&mut self, mut pass: Pass) -> Result<(), CallError> {
         let copy = self.copy;
         let handle = &copy.shared.node.handle;
+        // The slots of settling are few, and would let only a few records share a checkpoint.
+        self.store().await?;
         // Most passes find nothing, and should not queue behind the long ones.
         let priority = if pass.position == 0 { Priority::Normal } else { Priority::Low };
         let slot = copy.shared.settling.acquire((priority, handle.now(), copy.id)).await;
-        // The slot also limits the checkpoints when many volumes are new or have new replicas.
-        self.store().await?;
         // The suspects of a released volume wait for a mirror, which can compare them.
         let has_peers = ReplicaSpec::of(&copy.spec.borrow())
             .is_some_and(|spec| spec.source().is_none() && !spec.is_last_in_sync());
@@ -193,6 +193,8 @@ impl Scrubs<'_> {
         if self.stored == record {
             return Ok(());
         }
+        let rank = (Priority::Normal, copy.shared.node.handle.now(), copy.id);
+        let _slot = copy.shared.storing.acquire(rank).await;
         if let Some(mirror) = &self.mirror {
             in_time(copy, mirror.store_scrub(record)).await?;
         } else {

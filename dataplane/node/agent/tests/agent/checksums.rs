@@ -284,6 +284,30 @@ fn idle_snapshots_have_no_tasks_until_a_scrub_is_due() {
 }
 
 #[test]
+fn many_new_snapshots_share_the_checkpoints_of_their_scrub_records() {
+    run(8, |handle| async move {
+        let node = Node::with_disk("/disk", 256 * MIB);
+        let agent = node.start(&handle).await;
+        let mut volumes = vec![checked(DesiredVolume { thin: true, ..wanted(1, MIB) }, None)];
+        agent.apply(DesiredNode { volumes: volumes.clone(), ..desired(1) }).await.unwrap();
+        settled(&handle, &agent).await;
+        let pool = agent.pool("pool").unwrap();
+        let before = pool.last_checkpoint();
+        volumes.extend((2..122).map(|number| checked(snapshot(number, 1), None)));
+        agent.apply(DesiredNode { volumes, ..desired(2) }).await.unwrap();
+        handle.sleep(Duration::from_secs(10)).await;
+        for number in 2..122 {
+            let Some(VolumeStatus::Ready(record, _)) = pool.volume(volume_id(number)) else {
+                panic!("snapshot {number} is missing")
+            };
+            assert_ne!(record.scrub.since, 0);
+        }
+        let checkpoints = pool.last_checkpoint() - before;
+        assert!(checkpoints < 30, "{checkpoints} checkpoints");
+    });
+}
+
+#[test]
 fn a_thick_restore_asks_all_holders_for_a_bad_block() {
     for absent in [&[][..], &[1], &[1, 2]] {
         let mut cluster = with_snapshot(3);
