@@ -260,9 +260,10 @@ impl Inner {
             let mut state = self.state.borrow_mut();
             let state = &mut *state;
             for (id, map, page) in encoded.volume_pages {
+                let at = checkpoint.volumes.binary_search_by_key(&id, FrozenVolume::id).ok();
                 // A volume that has changed meanwhile needs another page.
                 if let Some(data) = state.volumes.get_mut(&id).and_then(Volume::data_mut)
-                    && is_same(data, &map, checkpoint.volumes.iter().find_map(|volume| volume.record(id)))
+                    && is_same(data, &map, at.and_then(|at| checkpoint.volumes[at].record()))
                 {
                     data.page = Some(page);
                 }
@@ -433,10 +434,17 @@ fn frozen((_, volume): (&VolumeId, &Volume)) -> Option<FrozenVolume> {
 }
 
 impl FrozenVolume {
-    fn record(&self, id: VolumeId) -> Option<&VolumeRecord> {
+    fn id(&self) -> VolumeId {
         match self {
-            Self::Intact { record, .. } if record.id == id => Some(record),
-            _ => None,
+            Self::Intact { record, .. } => record.id,
+            Self::Damaged(directory, _) => directory.volume,
+        }
+    }
+
+    fn record(&self) -> Option<&VolumeRecord> {
+        match self {
+            Self::Intact { record, .. } => Some(record),
+            Self::Damaged(..) => None,
         }
     }
 }
