@@ -8,6 +8,7 @@
 //! lasts, and once more after it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_desired::{
@@ -19,7 +20,7 @@ use basalt_ids::VolumeId;
 use crate::node::Node;
 use crate::replication::ReplicaSpec;
 use crate::report;
-use crate::scope::Scope;
+use crate::scope::{Positions, Scope};
 
 /// Memory of the reconciler from one pass to the next.
 #[derive(Default)]
@@ -27,7 +28,7 @@ pub(crate) struct Agenda {
     /// Desired state of the last pass.
     desired: Option<Arc<DesiredNode>>,
     /// Index of each volume in that state.
-    indexes: BTreeMap<VolumeId, usize>,
+    indexes: Positions,
     /// Entries that were not steady in the last pass.
     unsteady: BTreeSet<VolumeId>,
     was_node_steady: bool,
@@ -42,10 +43,10 @@ impl Agenda {
         let mut ids = std::mem::take(&mut self.unsteady);
         ids.extend(self.adopt(&desired));
         let Some(marked) = marked.filter(|_| self.was_node_steady && node.is_steady()) else {
-            return Some(Scope::whole(&desired));
+            return Some(Scope::new(&desired, &self.indexes, None));
         };
         ids.extend(marked);
-        Some(Scope::keyed(&desired, ids, |id| self.indexes.get(id).copied()))
+        Some(Scope::new(&desired, &self.indexes, Some(ids)))
     }
 
     /// Ends a pass, and brings the `last` report up to date. Returns true if that has changed.
@@ -95,7 +96,7 @@ impl Agenda {
         let known = before.as_ref().map_or(&[][..], |state| state.volumes.as_slice());
         let ids = || desired.volumes.iter().map(|volume| volume.id);
         if !ids().eq(known.iter().map(|volume| volume.id)) {
-            self.indexes = ids().zip(0_usize..).collect();
+            self.indexes = Rc::new(ids().zip(0_usize..).collect());
         }
         let (mut changed, mut is_dropped) = (Vec::new(), vec![true; known.len()]);
         for (volume, at) in desired.volumes.iter().zip(former_indexes(known.iter().map(|it| it.id), ids())) {

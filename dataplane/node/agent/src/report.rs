@@ -33,7 +33,7 @@ pub(crate) fn observe(node: &Node, scope: Option<&mut Scope>) -> NodeReport {
     node.pools.refresh(&desired);
     node.volumes.trash().detect_purges(&desired, &node.pools);
     if !node.is_steady() {
-        *scope = Scope::whole(&desired);
+        scope.widen();
     }
 
     let endpoints = node.listeners.endpoints();

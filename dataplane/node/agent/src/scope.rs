@@ -1,7 +1,7 @@
 //! Entries that one pass of the reconciler visits, and the marks by which events ask for a visit.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -13,9 +13,13 @@ use futures::FutureExt;
 
 use crate::notify::Notify;
 
+/// Index of each volume and snapshot in a desired state.
+pub(crate) type Positions = Rc<BTreeMap<VolumeId, usize>>;
+
 /// Volumes and snapshots that a pass visits.
 pub(crate) struct Scope {
     desired: Arc<DesiredNode>,
+    positions: Positions,
     /// Ids to visit, listed or not; `None` in a whole pass.
     ids: Option<BTreeSet<VolumeId>>,
     /// Indexes of the listed ones in the desired state, ascending.
@@ -23,20 +27,28 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    /// Scope of a whole pass.
-    pub(crate) fn whole(desired: &Arc<DesiredNode>) -> Self {
-        Self { desired: Arc::clone(desired), ids: None, indexes: (0..desired.volumes.len()).collect() }
+    /// Scope of a keyed pass over `ids`, or of a whole pass without them.
+    pub(crate) fn new(
+        desired: &Arc<DesiredNode>,
+        positions: &Positions,
+        ids: Option<BTreeSet<VolumeId>>,
+    ) -> Self {
+        let mut indexes: Vec<usize> = match &ids {
+            Some(ids) => ids.iter().filter_map(|id| positions.get(id).copied()).collect(),
+            None => (0..desired.volumes.len()).collect(),
+        };
+        indexes.sort_unstable();
+        Self { desired: Arc::clone(desired), positions: Rc::clone(positions), ids, indexes }
     }
 
-    /// Scope of a keyed pass. `index_of` finds an id among the desired volumes.
-    pub(crate) fn keyed(
-        desired: &Arc<DesiredNode>,
-        ids: BTreeSet<VolumeId>,
-        index_of: impl Fn(&VolumeId) -> Option<usize>,
-    ) -> Self {
-        let mut indexes: Vec<usize> = ids.iter().filter_map(index_of).collect();
-        indexes.sort_unstable();
-        Self { desired: Arc::clone(desired), ids: Some(ids), indexes }
+    /// Makes the pass a whole one.
+    pub(crate) fn widen(&mut self) {
+        *self = Self::new(&self.desired, &self.positions, None);
+    }
+
+    /// Finds any entry of the desired state, visited or not.
+    pub(crate) fn find(&self, id: VolumeId) -> Option<&DesiredVolume> {
+        self.positions.get(&id).map(|index| &self.desired.volumes[*index])
     }
 
     /// Desired state of the pass.

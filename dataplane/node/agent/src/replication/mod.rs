@@ -137,7 +137,7 @@ impl Replication {
             if let Some(path) = self.paths.borrow_mut().get_mut(&spec.volume.id) {
                 path.set_spec(&self.context, spec);
             }
-            self.replicas.reconcile(spec, desired);
+            self.replicas.reconcile(spec, scope);
         }
         let mut paths = self.paths.borrow_mut();
         let ids = scope.ids().cloned().unwrap_or_else(|| paths.keys().copied().collect());

@@ -26,6 +26,7 @@ use super::spec::ReplicaSpec;
 use crate::jobs::ReconcileError;
 use crate::layers::{Site, Stack};
 use crate::pools::stops_rebuilds;
+use crate::scope::Scope;
 use crate::volumes::{Provisioned, find_or_create, may_convert_import, new_snapshot, volume_problem};
 
 /// Delay of the check for silent targets, so that the volumes of a lost node share a few reports.
@@ -257,12 +258,12 @@ impl Replicas {
     }
 
     /// Passes the parts of the desired state on to a member that cannot wait for a job.
-    pub(super) fn reconcile(&self, spec: ReplicaSpec<'_>, desired: &DesiredNode) {
+    pub(super) fn reconcile(&self, spec: ReplicaSpec<'_>, scope: &Scope) {
         let (id, now) = (spec.volume.id, self.node.handle.now());
         let mut members = self.members.borrow_mut();
         let Some(local) = members.get_mut(&id) else { return };
         let to_take =
-            spec.replication.snapshots_to_take.iter().filter_map(|id| ReplicaSpec::find(desired, *id));
+            spec.replication.snapshots_to_take.iter().filter_map(|id| ReplicaSpec::of(scope.find(*id)?));
         let uncommitted = to_take.filter(|snapshot| snapshot.in_sync().next().is_none());
         local
             .member

@@ -5,7 +5,7 @@
 //! the source. A failed copy is retried with back-off, from the next holder.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
@@ -109,8 +109,8 @@ impl SnapshotCopies {
 
     /// True while the base of a snapshot is about to come. A copy that began before would share nothing with
     /// it.
-    fn awaits_base(&self, pool: &PoolClient, spec: ReplicaSpec<'_>, desired: &DesiredNode) -> bool {
-        let oldest = earlier(spec, desired).first().and_then(|id| ReplicaSpec::find(desired, *id));
+    fn awaits_base(&self, pool: &PoolClient, spec: ReplicaSpec<'_>, scope: &Scope) -> bool {
+        let oldest = earlier(spec, scope).first().and_then(|id| ReplicaSpec::of(scope.find(*id)?));
         oldest.is_some_and(|base| {
             let is_origin = base.source() != spec.source() && base.volume.pool == spec.volume.pool;
             is_origin && base.is_to_copy() && !holds(pool, base) && self.problem(base.volume.id).is_none()
@@ -125,11 +125,11 @@ impl SnapshotCopies {
     /// Starts and cancels copies. Returns the time of the next retry. A snapshot that is to be copied is
     /// never steady, so every scope has it.
     pub(super) fn reconcile(self: &Rc<Self>, scope: &Scope) -> Instant {
-        let desired: &DesiredNode = scope.desired();
         let specs = scope.volumes().filter_map(ReplicaSpec::of);
         let mut specs: Vec<_> = specs.filter(|spec| spec.is_to_copy()).collect();
-        specs.sort_by_cached_key(|spec| earlier(*spec, desired).len());
-        let is_desired = |id: &VolumeId| specs.iter().any(|spec| spec.volume.id == *id);
+        specs.sort_by_cached_key(|spec| earlier(*spec, scope).len());
+        let ids: BTreeSet<VolumeId> = specs.iter().map(|spec| spec.volume.id).collect();
+        let is_desired = |id: &VolumeId| ids.contains(id);
         self.failed.borrow_mut().retain(|id, _| is_desired(id));
         self.running
             .borrow()
@@ -150,8 +150,8 @@ impl SnapshotCopies {
             } else if self.has_room_for(spec)
                 && !holds(pool, spec)
                 && !self.node.jobs.is_busy(id)
-                && !self.awaits_base(pool, spec, desired)
-                && let Some(running) = self.start_copy(pool, spec, desired, failures)
+                && !self.awaits_base(pool, spec, scope)
+                && let Some(running) = self.start_copy(pool, spec, scope, failures)
             {
                 self.running.borrow_mut().insert(id, running);
             }
@@ -164,14 +164,14 @@ impl SnapshotCopies {
         self: &Rc<Self>,
         pool: &PoolClient,
         spec: ReplicaSpec<'_>,
-        desired: &DesiredNode,
+        scope: &Scope,
         failures: u32,
     ) -> Option<Rc<Running>> {
         let holders: Vec<&DesiredReplica> = spec.in_sync().collect();
         let holder = holders[failures as usize % holders.len()];
         let (id, mut remote) = (spec.volume.id, spec.remote(holder, &self.node.exports)?);
         let mut bases =
-            earlier(spec, desired).into_iter().rev().filter_map(|id| ReplicaSpec::find(desired, id));
+            earlier(spec, scope).into_iter().rev().filter_map(|id| ReplicaSpec::of(scope.find(id)?));
         let base =
             bases.find(|base| holds(pool, *base) && base.in_sync().any(|other| other.node == holder.node));
         let copy = SnapshotCopy {
@@ -198,7 +198,7 @@ impl SnapshotCopies {
             running: Rc::clone(&running),
             holder: holder.node.clone(),
             bandwidth: spec.replication.rebuild_bandwidth,
-            thick: desired.volumes.iter().any(|volume| Some(volume.id) == spec.source() && !volume.thin),
+            thick: spec.source().and_then(|source| scope.find(source)).is_some_and(|volume| !volume.thin),
         };
         // A fabric may accept connections and still lose data, so every other round over the holders is by
         // TCP.
@@ -319,8 +319,8 @@ pub(crate) fn awaits_snapshot(pool: &PoolClient, wanted: &DesiredVolume, desired
 }
 
 /// Earlier snapshots of the same volume, the oldest first. The origin of a clone is the first.
-fn earlier(snapshot: ReplicaSpec<'_>, desired: &DesiredNode) -> Vec<VolumeId> {
-    let source = snapshot.source().and_then(|source| ReplicaSpec::find(desired, source));
+fn earlier(snapshot: ReplicaSpec<'_>, scope: &Scope) -> Vec<VolumeId> {
+    let source = snapshot.source().and_then(|source| ReplicaSpec::of(scope.find(source)?));
     let all = source.iter().flat_map(|source| &source.replication.snapshots);
     all.map(|(id, _)| *id).take_while(|id| *id != snapshot.volume.id).collect()
 }
