@@ -18,7 +18,7 @@ use crate::jobs::{Job, ReconcileError};
 use crate::node::Node;
 use crate::plan::is_to_close;
 use crate::pools::needs_resumption;
-use crate::replication::awaits_snapshot;
+use crate::replication::{ReplicaSpec, awaits_snapshot};
 use crate::volumes::{
     Provisioned, is_expended, may_convert_import, restore_from_trash, set_expendable, unexpected_replica,
     volume_problem,
@@ -61,7 +61,12 @@ pub(crate) fn retry_changed(node: &Node, before: Option<&DesiredNode>, after: &D
         Job::Trash(id) => differs(&before.trash, &after.trash, |it| it.volume == *id),
         Job::Volume(id) => differs(&before.volumes, &after.volumes, |it| it.id == *id),
     });
-    node.volumes.invalidate_waiting();
+    // A snapshot that a mirror is to take waits only for its commit, which changes its own entry.
+    let awaits_commit = |volume: &DesiredVolume| {
+        matches!(volume.content, Content::SnapshotOf(_))
+            && ReplicaSpec::of(volume).is_some_and(|spec| spec.in_sync().next().is_none())
+    };
+    node.volumes.invalidate_waiting_among(|volume| !awaits_commit(volume));
 }
 
 /// Stores the last checkpoints of the open pools for the next start. After a failure older ones stay stored.

@@ -139,8 +139,14 @@ impl Volumes {
 
     /// Makes the jobs of all volumes pending that wait for a snapshot.
     pub(crate) fn invalidate_waiting(&self) {
-        let mut entries = self.entries.borrow_mut();
-        entries.values_mut().filter(|entry| entry.awaits_snapshot()).for_each(|entry| entry.applied = None);
+        self.invalidate_waiting_among(|_| true);
+    }
+
+    /// Does the same for those whose applied state `among` selects.
+    pub(crate) fn invalidate_waiting_among(&self, among: impl Fn(&DesiredVolume) -> bool) {
+        for entry in self.entries.borrow_mut().values_mut().filter(|entry| entry.awaits_snapshot()) {
+            entry.applied.take_if(|applied| among(applied));
+        }
     }
 
     /// Provisions a volume that has no mirror, and exports or withdraws it.

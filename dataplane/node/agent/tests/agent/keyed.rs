@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use basalt_agent::{AgentConfig, AttachedHost, DesiredNode, DesiredVolume, VolumeHealth};
+use basalt_desired::ReplicaRole;
 
+use crate::cluster::replication;
 use crate::node::{Node, desired, settled, tombstone, wanted};
 use crate::snapshots::snapshot;
 use crate::support::{MIB, run, volume_id};
@@ -65,6 +67,24 @@ fn an_operation_visits_only_its_own_entry() {
     let (few, many) = (visits_beside(10), visits_beside(100));
     assert_eq!(few, many);
     assert!(few.iter().all(|visits| *visits < 10), "{few:?}");
+}
+
+#[test]
+fn a_new_desired_state_starts_no_job_for_a_snapshot_that_awaits_its_commit() {
+    run(4, |handle| async move {
+        let node = Node::with_disk("/disk", 64 * MIB);
+        let agent = node.start_with(&handle, large()).await;
+        let replication = Some(replication(&[ReplicaRole::OutOfSync; 3]));
+        let uncommitted = DesiredVolume { replication, ..snapshot(2, 1) };
+        let state = |index| DesiredNode { volumes: vec![uncommitted.clone()], ..desired(index) };
+        for index in 1..=3 {
+            node.reports.take();
+            agent.apply(state(index)).await.unwrap();
+            settled(&handle, &agent).await;
+        }
+        let reports = node.reports.take();
+        assert!(!reports.is_empty() && reports.iter().all(|report| report.settled), "{reports:?}");
+    });
 }
 
 #[test]
