@@ -237,8 +237,13 @@ impl Job {
         access: Access,
     ) -> Result<RangeGuard<'_>, IoError> {
         let shared = self.shared();
-        let is_held_back =
-            || span.end > shared.geometry().size || (operation.modifies() && shared.frozen.load(SeqCst));
+        let is_held_back = || {
+            let is_frozen = operation.modifies() && shared.frozen.load(SeqCst);
+            if is_frozen && !shared.write_waits.swap(true, SeqCst) {
+                shared.wake_tasks.notify();
+            }
+            is_frozen || span.end > shared.geometry().size
+        };
         // Checked under the lock: a snapshot sets the flag, then drains.
         let mut claim = self.lock_as(span, access).await?;
         while is_held_back() {

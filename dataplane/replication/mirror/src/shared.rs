@@ -141,6 +141,8 @@ pub(crate) struct Shared {
     pub(crate) needs_resync: AtomicRegions,
     /// True while a snapshot has frozen writes.
     pub(crate) frozen: AtomicBool,
+    /// True if the latest freeze has held back a write.
+    pub(crate) write_waits: AtomicBool,
     /// True if every host write is sent with FUA.
     pub(crate) write_through: AtomicBool,
     /// `wants_cache` is set by the first write without FUA. `may_cache` is set once all required replicas
@@ -188,6 +190,7 @@ impl Shared {
             caches: WriteCache::dirty(),
             needs_resync: AtomicRegions::default(),
             frozen: AtomicBool::new(false),
+            write_waits: AtomicBool::new(false),
             write_through: AtomicBool::new(false),
             wants_cache: AtomicBool::new(false),
             may_cache: AtomicBool::new(false),

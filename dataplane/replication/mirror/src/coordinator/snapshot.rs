@@ -10,9 +10,12 @@
 //! 5. Thaw, and report the replicas that hold the snapshot.
 //!
 //! The replicas are equal and no write runs between steps 3 and 5, so all of them capture the same data. An
-//! attempt fails if a replica fails, the in-sync set changes, or the freeze exceeds [`FREEZE_MAX`]. A failed
-//! attempt is not reported, and the next one replaces what it left on the replicas. The snapshot exists only
-//! once the control plane has committed the report.
+//! attempt fails if a replica fails, the in-sync set changes, or the freeze exceeds [`FREEZE_MAX`] and a
+//! write waits. A failed attempt is not reported, and the next one replaces what it left on the replicas. The
+//! snapshot exists only once the control plane has committed the report.
+//!
+//! That replacement costs more than the snapshot, and would add to the load of slow nodes. So while no write
+//! waits, the freeze goes on, and step 4 is repeated for the replicas that have yet to learn of the snapshot.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -22,15 +25,18 @@ use std::time::Duration;
 
 use basalt_clock::{mark, planted};
 use basalt_ids::{ReplicaId, VolumeId};
-use basalt_replica_wire::Call;
+use basalt_replica_wire::{Call, CallError};
+use futures::future::join_all;
 use tracing::debug;
 
-use super::{Coordinator, RETRY_FIRST, State};
+use super::{Coordinator, RETRY_FIRST, State, unless};
 
-/// Longest freeze of writes. Including their own latency, writes then take less than 2 s.
+/// Longest wait of a write in a freeze. Including their own latency, writes then take less than 2 s.
 const FREEZE_MAX: Duration = Duration::from_millis(1800);
 /// Longest delay between attempts.
 const ATTEMPT_DELAY_MAX: Duration = Duration::from_secs(10);
+/// Repeated calls to a replica that is not ready, after which the attempt fails.
+const RECALLS_MAX: u32 = 10;
 
 impl Coordinator {
     /// Takes the requested snapshots. A reported one is never taken again: raft may have committed it.
@@ -65,9 +71,13 @@ impl Coordinator {
     async fn take_snapshot(&self, id: VolumeId) -> Option<BTreeSet<ReplicaId>> {
         // Flushing before the freeze leaves little for the flush during it.
         self.job().flush().await.ok()?;
+        self.shared.write_waits.store(false, SeqCst);
         self.shared.frozen.store(!planted!("mirror-snapshot-without-freeze"), SeqCst);
         let mut attempt = pin!(self.prepare(id));
-        let holders = self.handle.timeout(FREEZE_MAX, &mut attempt).await;
+        let mut holders = self.handle.timeout(FREEZE_MAX, &mut attempt).await;
+        if holders.is_none() {
+            holders = self.unless_write_waits(&mut attempt).await;
+        }
         self.shared.frozen.store(false, SeqCst);
         self.shared.wake_jobs.notify();
         if holders.is_none() {
@@ -82,12 +92,40 @@ impl Coordinator {
         job.drain().await.ok()?;
         job.flush().await.ok()?;
         let members = self.state.borrow().in_sync_set();
-        let sessions = self.state.borrow().live(&members);
+        let mut sessions = self.state.borrow().live(&members);
         if sessions.len() < members.len() {
             return None;
         }
-        let answers = self.call_all(&sessions, &Call::Snapshot(id)).await;
-        (answers.iter().all(Result::is_ok) && members == self.state.borrow().in_sync_set()).then_some(members)
+        let (call, size) = (Call::Snapshot(id), self.state.borrow().desired.served_size);
+        let is_unchanged = |state: &State| {
+            members == state.in_sync_set()
+                && size == state.desired.served_size
+                && state.desired.snapshots_to_take.contains(&id)
+        };
+        for recalls in 0..=RECALLS_MAX {
+            let answers = if sessions.len() == members.len() {
+                self.call_all(&sessions, &call).await
+            } else {
+                // An in-sync replica has answered, so the deadline of the others starts at once.
+                join_all(sessions.iter().map(|session| self.call(session, call.clone(), || true))).await
+            };
+            let has_failed = answers.iter().any(|answer| !matches!(answer, Ok(_) | Err(CallError::NotReady)));
+            if has_failed || !is_unchanged(&self.state.borrow()) {
+                return None;
+            }
+            let unready = sessions.into_iter().zip(answers).filter(|(_, answer)| answer.is_err());
+            sessions = unready.map(|(session, _)| session).collect();
+            if sessions.is_empty() {
+                return Some(members);
+            }
+            self.unless_write_waits(self.back_off(recalls, RETRY_FIRST, FREEZE_MAX)).await?;
+        }
+        None
+    }
+
+    /// Runs `work` until it ends, or the freeze holds back a write.
+    async fn unless_write_waits<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        unless(self.until(|_| self.shared.write_waits.load(SeqCst)), work).await
     }
 }
 

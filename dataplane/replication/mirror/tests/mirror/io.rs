@@ -198,6 +198,37 @@ fn a_slow_snapshot_is_aborted_and_taken_again() {
 }
 
 #[test]
+fn a_snapshot_of_an_idle_volume_waits_for_a_slow_or_unready_replica() {
+    for is_slow in [true, false] {
+        serving(async move |rig| {
+            let id = VolumeId::from_bytes([1; 16]);
+            rig.replica(2).fault = is_slow.then_some(Fault::SlowSnapshots);
+            rig.replica(2).refuses_snapshots = !is_slow;
+            rig.order(|order| order.snapshots_to_take = vec![id]);
+            rig.sleep(2 * SECOND).await;
+            rig.replica(2).fault = None;
+            rig.replica(2).refuses_snapshots = false;
+            rig.until(|| rig.report().snapshots.contains_key(&id)).await;
+            assert_eq!([1, 2, 3].map(|replica| rig.replica(replica).snapshots_taken), [1; 3]);
+        });
+    }
+}
+
+#[test]
+fn a_write_ends_the_wait_of_a_snapshot_for_an_unready_replica() {
+    serving(async |rig| {
+        let id = VolumeId::from_bytes([1; 16]);
+        rig.replica(2).refuses_snapshots = true;
+        rig.order(|order| order.snapshots_to_take = vec![id]);
+        rig.sleep(3 * SECOND).await;
+        assert!(rig.time(rig.write(0..1, 1)).await < SECOND / 2);
+        rig.replica(2).refuses_snapshots = false;
+        rig.until(|| rig.report().snapshots.contains_key(&id)).await;
+        assert!((1..=3).all(|replica| rig.replica(replica).snapshots[&id].len() == 1));
+    });
+}
+
+#[test]
 fn a_thin_volume_is_unmapped_a_gibibyte_at_a_time() {
     const GIB: u64 = 1 << 18;
     run(async |rig| {

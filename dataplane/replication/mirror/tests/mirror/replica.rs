@@ -59,6 +59,9 @@ pub(crate) struct State {
     /// Channels that were opened.
     pub(crate) opened: u64,
     pub(crate) fences: u64,
+    pub(crate) snapshots_taken: u64,
+    /// True while the replica has not learnt of the requested snapshots.
+    pub(crate) refuses_snapshots: bool,
     /// Questions for changes, and unmaps.
     pub(crate) questions: u64,
     pub(crate) unmaps: u64,
@@ -162,7 +165,11 @@ impl State {
                 self.handover.clear();
                 (self.record, self.damaged, self.intact, self.restarted) = (Some(record), false, true, false)
             }
-            (Call::Snapshot(id), _) => drop(self.snapshots.insert(id, self.blocks.clone())),
+            (Call::Snapshot(_), _) if self.refuses_snapshots => return Err(CallError::NotReady),
+            (Call::Snapshot(id), _) => {
+                self.snapshots_taken += 1;
+                self.snapshots.insert(id, self.blocks.clone());
+            }
             (Call::Changes { range, .. }, _) if self.is_thick => return Ok(Reply::Changes(vec![range])),
             (Call::Changes { since, range }, _) => {
                 self.questions += 1;
