@@ -110,8 +110,13 @@ async fn adopt(
     if let Some(message) = larger.clone().filter(|_| wanted.replication.is_some()) {
         return conflict(message);
     }
-    // A read-only pool still serves its volumes. Their generation and epoch stay lower, which is harmless.
-    unless_read_only(pool.raise(wanted.id, wanted.generation, epoch).await)?;
+    // A change of roles or targets leaves a replica's generation as it is. Raising it again would cost a
+    // checkpoint whenever another volume's is under way. The job that raised it has waited for its own.
+    if wanted.replication.is_none() || record.generation < wanted.generation {
+        // A read-only pool still serves its volumes. Their generation and epoch stay lower, which is
+        // harmless.
+        unless_read_only(pool.raise(wanted.id, wanted.generation, epoch).await)?;
+    }
     let unapplied = rename(pool, wanted, record).await.and(rewrap(pool, wanted, record).await).err();
     if let Some(message) = larger {
         return Ok((device, Some(Problem::new(Reason::VolumeConflict, message))));

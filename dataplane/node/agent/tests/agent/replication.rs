@@ -184,6 +184,30 @@ fn a_set_change_waits_for_neither_the_targets_pool_nor_its_data_directory() {
 }
 
 #[test]
+fn a_change_of_replication_adds_no_checkpoint_to_those_of_other_volumes() {
+    let mut cluster = Cluster::new().serve(2);
+    let order = replication(&[InSync; 2]);
+    cluster.volumes.push(DesiredVolume { thin: true, replication: Some(order), ..wanted(2, MIB) });
+    cluster.send();
+    cluster.until(|cluster| cluster.is_online(0, 2) && cluster.is_online(1, 2));
+    let served = cluster.order().clone();
+    cluster.volumes[1].replication = Some(served);
+    cluster.volumes[1].epoch.counter += 1;
+    cluster.send();
+    cluster.pass(10);
+    let pool = cluster.agent(0).pool(&cluster.desired(0).pools[0].name).unwrap();
+    let [alone, both] = [None, Some(MIB)].map(|bandwidth| {
+        let before = pool.last_checkpoint();
+        cluster.volumes[0].generation.0 += 1;
+        cluster.volumes[1].replication.as_mut().unwrap().rebuild_bandwidth = bandwidth;
+        cluster.send();
+        cluster.pass(1);
+        pool.last_checkpoint() - before
+    });
+    assert!(alone > 0 && both <= alone, "{alone} and {both} checkpoints");
+}
+
+#[test]
 fn a_member_with_a_full_data_directory_follows_a_new_epoch() {
     let mut cluster = Cluster::new().serve(3);
     cluster.nodes[2].store_full.set(true);
