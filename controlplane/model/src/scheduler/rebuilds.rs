@@ -13,8 +13,9 @@ use std::time::Duration;
 
 /// Time for which an admitted rebuild may keep failing before it yields its slot, if its nodes have no other.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Further slots of each node, for replicas that have missed nothing. Their rebuilds move no data.
-const REJOIN_SLOTS: u32 = 256;
+/// Further slots of each node, for replicas that have missed nothing. Their rebuilds move no data. Further
+/// ones wait for a join, and so for another round of reports and desired states.
+const REJOIN_SLOTS: u32 = 1_024;
 
 /// Entry of the rebuild queue. The derived ordering of the fields is the order of admission.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -202,6 +202,29 @@ fn a_replica_that_has_missed_nothing_does_not_queue() {
 }
 
 #[test]
+fn hundreds_of_replicas_that_have_missed_nothing_rejoin_in_one_round() {
+    let mut played = Played::new(2);
+    played.pool_quirk = Box::new(|_, _, seen| seen.capacity = Bytes(1 << 40));
+    played.pass(0);
+    for n in 0..300 {
+        let name = VolumeName::new(format!("v{n}")).unwrap();
+        played.propose(Mutation::CreateVolume { name, uid: None, adopt: None, spec: replicated(2) }).unwrap();
+    }
+    played.pass(0);
+    played.lose(1);
+    played.slow = true;
+    played.deviate(|_, seen| {
+        if let Some(report) = mirror(seen) {
+            report.rebuilds.insert(ReplicaId(2), 100);
+        }
+    });
+    played.revive(1);
+    let sets = played.state.volumes().values().filter_map(|volume| volume.replication.as_ref());
+    let admitted = sets.flat_map(|set| &set.replicas).filter(|it| it.role == ReplicaRole::Rebuilding);
+    assert_eq!(admitted.count(), 300);
+}
+
+#[test]
 fn nodes_that_return_together_rejoin_one_by_one() {
     let mut played = Played::new(3);
     (0..6).for_each(|n| played.create(n, replicated(2)).unwrap());
