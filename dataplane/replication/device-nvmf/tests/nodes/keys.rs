@@ -153,6 +153,10 @@ fn a_first_link_whose_key_is_missing_holds_up_no_other_and_gets_nothing_from_the
         let links = scene.within(100, futures::future::join_all([&early, &first, &second].map(reach))).await;
         let errors: Vec<_> = links.iter().map(|link| link.as_ref().err()).collect();
         assert_eq!(errors, [Some(&CallError::NotReady), None, None]);
+        // A connection ends with its last stream, so one I/O queue stays open.
+        let device = links[1].as_ref().unwrap().device().await.unwrap();
+        let channel = AsyncChannel::new(&scene.handle, device.open(&scene.handle).unwrap());
+        channel.flush().await.unwrap();
         // The connections now have pair secrets, so the remaining handshakes are short.
         let steps = scene.world.offloaded(scene.client, Lane::Known);
         export(&scene.targets[0], &early, ram());
