@@ -23,11 +23,11 @@ use crate::shared::Shared;
 /// Time after which a renewal is late. The former lease then still has more than half a second.
 pub(crate) const LATE_AFTER: Duration = Duration::from_millis(200);
 
-/// Pairs of a reactor. Each is kept alive by its seats.
+/// Pairs of a reactor. Each is kept alive by its slots.
 type Pairs = RefCell<BTreeMap<PairRoute, Weak<Pair>>>;
 
 /// Membership of a session in a pair. The session leaves when this is dropped.
-pub(crate) struct Seat {
+pub(crate) struct PairSlot {
     pair: Rc<Pair>,
     ticket: u64,
 }
@@ -66,7 +66,7 @@ enum State {
     Ended,
 }
 
-impl Seat {
+impl PairSlot {
     /// Reserves a ticket for a session. `None` if its link cannot share a lease.
     pub(crate) fn reserve(
         handle: &Handle,
@@ -116,7 +116,7 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for PairSlot {
     fn drop(&mut self) {
         self.pair.remove(self.ticket);
     }

@@ -35,7 +35,7 @@ use crate::device::SessionDevice;
 use crate::handover::Handover;
 use crate::hashes::hashes;
 use crate::lease::Lease;
-use crate::pair::{self, Seat};
+use crate::pair::{self, PairSlot};
 use crate::scrub_calls;
 
 type Answer = Result<Reply, CallError>;
@@ -58,8 +58,8 @@ struct Inner {
     /// Boot id of the pool when it was last checked. A change ends the session.
     boot: Cell<Option<BootId>>,
     lease: Cell<Option<Lease>>,
-    /// Seat of the open session in a pair. `lease` and `heard` lack the pair's renewals until it is given up.
-    seat: RefCell<Option<Seat>>,
+    /// Slot of the open session in a pair. `lease` and `heard` lack the pair's renewals until it is given up.
+    slot: RefCell<Option<PairSlot>>,
     /// Signal to the fence that waits for the lease. Dropping it wakes the fence.
     lease_waiter: RefCell<Option<oneshot::Sender<()>>>,
     /// Time of the latest session's last fence or lease.
@@ -120,7 +120,7 @@ impl Member {
             phase: RefCell::new(Phase::Ended),
             boot: Cell::new(pool.boot_id()),
             lease: Cell::new(lease.filter(|_| !planted!("member-forgets-lease"))),
-            seat: RefCell::default(),
+            slot: RefCell::default(),
             lease_waiter: RefCell::default(),
             heard: Cell::default(),
             fence: RefCell::default(),
@@ -168,7 +168,7 @@ impl Member {
         match *self.0.phase.borrow() {
             Phase::Fencing => Some(self.0.handle.now()),
             Phase::Open(_) | Phase::Ended | Phase::Closed => {
-                self.0.heard.get().max(self.0.seat.borrow().as_ref().map(Seat::granted))
+                self.0.heard.get().max(self.0.slot.borrow().as_ref().map(PairSlot::granted))
             }
         }
     }
@@ -367,16 +367,16 @@ impl Inner {
             }
         };
         let group = (self.pool.id(), self.reads_only());
-        let seat = Seat::take(&self.handle, pair, ticket, group, check).ok_or(CallError::NotReady)?;
-        let grant = PairGrant { run: seat.run(), ended: Vec::new() };
+        let slot = PairSlot::take(&self.handle, pair, ticket, group, check).ok_or(CallError::NotReady)?;
+        let grant = PairGrant { run: slot.run(), ended: Vec::new() };
         self.leave_pair();
-        self.seat.replace(Some(seat));
+        self.slot.replace(Some(slot));
         Ok(grant)
     }
 
-    /// Gives up the seat in a pair. The lease keeps the pair's last renewal, and gets no further one.
+    /// Gives up the slot in a pair. The lease keeps the pair's last renewal, and gets no further one.
     fn leave_pair(&self) {
-        let Some(granted) = self.seat.take().as_ref().map(Seat::granted) else { return };
+        let Some(granted) = self.slot.take().as_ref().map(PairSlot::granted) else { return };
         self.heard.update(|heard| heard.max(Some(granted)));
         if !planted!("member-pair-grant-not-awaited") {
             self.lease.update(|lease| lease.map(|lease| lease.renewed(granted)));

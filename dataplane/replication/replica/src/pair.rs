@@ -1,7 +1,7 @@
 //! Granting side of pairs (docs/internals/replication-protocol.md, "Pairs").
 //!
-//! A renewal stores one time for the whole pair. A member reads that time through its [`Seat`], and adds it
-//! to its own lease before it gives the seat up.
+//! A renewal stores one time for the whole pair. A member reads that time through its [`PairSlot`], and adds it
+//! to its own lease before it gives the slot up.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,14 +16,14 @@ use basalt_replica_wire::{CallError, PairCall, PairGrant};
 /// Number of replicas that a renewal checks in turn, besides one of each [`Group`].
 const CHECKS_PER_RENEWAL: usize = 16;
 
-/// Pairs of a reactor by their ids. Each is kept alive by its seats.
+/// Pairs of a reactor by their ids. Each is kept alive by its slots.
 type Pairs = RefCell<BTreeMap<u64, Weak<Pair>>>;
 
 /// Sessions that a change of their pool ends together: the pool, and true if they only read.
 type Group = (PoolId, bool);
 
 /// Membership of a session in a pair. After its drop, renewals list its ticket as ended.
-pub(crate) struct Seat {
+pub(crate) struct PairSlot {
     pair: Rc<Pair>,
     ticket: u64,
     entry: Rc<Entry>,
@@ -33,7 +33,7 @@ struct Entry {
     group: Group,
     /// Time of the last renewal that covered the session, once its mirror has left.
     last_grant: Cell<Option<Instant>>,
-    /// Makes the checks of a lease, and drops the seat if they fail.
+    /// Makes the checks of a lease, and drops the slot if they fail.
     check: Box<dyn Fn()>,
 }
 
@@ -53,7 +53,7 @@ struct Pair {
     _table: Rc<Pairs>,
 }
 
-impl Seat {
+impl PairSlot {
     /// Adds a session to a pair. `None` if the pair has ended, or the ticket is not new.
     pub(crate) fn take(
         handle: &Handle,
@@ -99,7 +99,7 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for PairSlot {
     fn drop(&mut self) {
         if self.pair.remove(self.ticket).is_none() {
             return;

@@ -16,7 +16,7 @@ use tracing::{debug, info, warn};
 use super::{Coordinator, STOP_STEP, unless};
 use crate::doubts::Doubts;
 use crate::lease::{Lease, next_renewal};
-use crate::pair::{LATE_AFTER, Seat};
+use crate::pair::{LATE_AFTER, PairSlot};
 use crate::settings::DEADLINE_TICKS;
 use crate::shared::{EndReason, Peer};
 
@@ -317,32 +317,35 @@ impl Coordinator {
     /// Renews the lease of a session until that fails. It rests while a [pair](crate::pair) does that.
     async fn renew_lease(&self, session: &OpenSession) -> Result<Infallible, CallError> {
         let (link, limit) = (&session.link.0, self.shared.settings.deadline);
-        let mut seat: Option<Seat> = None;
+        let mut slot: Option<PairSlot> = None;
         let (mut knows_pairs, mut is_prompt) = (true, false);
         loop {
             let mut waited = Duration::ZERO;
-            if let Some(held) = seat.take_if(|seat| seat.is_renewed()) {
+            if let Some(held) = slot.take_if(|slot| slot.is_renewed()) {
                 is_prompt = false;
                 if unless(link.lost(), self.until(|_| !held.is_renewed())).await.is_some() {
                     waited = held.waited();
-                    seat = Some(held);
+                    slot = Some(held);
                 } else {
                     // A successor's fence may have cut the link. The mirror gets time to learn of the move.
                     drop(held);
                     self.handle.sleep_until(next_renewal(self.handle.now())).await;
                 }
             }
-            seat.take_if(|seat| !seat.is_held());
+            slot.take_if(|slot| !slot.is_held());
             // Each `Join` is a call of its own, so a slow node gets none.
-            let joins = knows_pairs && is_prompt && seat.is_none();
-            let joining =
-                if joins { Seat::reserve(&self.handle, link, &session.lease, &self.shared) } else { None };
-            let (sent, call) = (self.handle.now(), joining.as_ref().map_or(Call::Lease, Seat::join_call));
+            let joins = knows_pairs && is_prompt && slot.is_none();
+            let joining = if joins {
+                PairSlot::reserve(&self.handle, link, &session.lease, &self.shared)
+            } else {
+                None
+            };
+            let (sent, call) = (self.handle.now(), joining.as_ref().map_or(Call::Lease, PairSlot::join_call));
             let answer = self.call_within(session, call, limit.saturating_sub(waited), || true).await;
             match (joining, answer) {
                 (Some(joined), Ok(Reply::Pair(grant))) => {
                     joined.confirm(grant.run);
-                    seat = Some(joined);
+                    slot = Some(joined);
                 }
                 (Some(_), refusal @ (Ok(_) | Err(CallError::NotReady | CallError::Failed(_)))) => {
                     (knows_pairs, is_prompt) = (refusal == Err(CallError::NotReady), false);
