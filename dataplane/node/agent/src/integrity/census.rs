@@ -6,10 +6,10 @@ use std::time::Duration;
 use basalt_bdev::BlockDevice;
 use basalt_desired::{IntegrityReport, Problem};
 use basalt_lvol::{LogicalVolume, VolumeError};
+use basalt_mirror::Priority;
 use basalt_replica_wire::ScrubRecord;
 
 use super::LocalCopy;
-use super::slots::Priority;
 use crate::replication::ReplicaSpec;
 use crate::volumes::volume_problem;
 

@@ -12,7 +12,6 @@
 mod census;
 mod copies;
 mod scrub;
-mod slots;
 mod source;
 
 use std::cell::{Cell, RefCell};
@@ -26,12 +25,11 @@ use basalt_clock::Instant;
 use basalt_desired::{DesiredVolume, IntegrityReport, Problem, VolumeReport};
 use basalt_ids::{Epoch, VolumeId};
 use basalt_lvol::{LogicalVolume, PoolClient, VolumeStatus};
-use basalt_mirror::{RebuildLimiter, Scrubber};
+use basalt_mirror::{RebuildLimiter, Scrubber, Slots};
 use basalt_reactor::Task;
 use basalt_replica_wire::ScrubRecord;
 
 pub(crate) use self::copies::mismatched_pages;
-use self::slots::Slots;
 use crate::config::{AgentConfig, DataScrubSettings};
 use crate::notify::Notify;
 use crate::replication::{Dependencies, ReplicaSpec, Replication};

@@ -11,11 +11,10 @@ use std::time::Duration;
 
 use basalt_clock::Instant;
 use basalt_desired::VolumePolicy;
-use basalt_mirror::Scrubber;
+use basalt_mirror::{Priority, Scrubber, Slot};
 use basalt_replica_wire::{CallError, ScrubRecord, ScrubRun};
 use futures::future::{Either, select};
 
-use super::slots::{Priority, Slot};
 use super::source::{Blocks, Pass, Source, in_time};
 use super::{LocalCopy, census};
 use crate::backoff::Backoff;

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use basalt_bdev::BlockDevice;
 use basalt_device_nvmf::{RemoteReplica, dial};
-use basalt_mirror::Scrubber;
+use basalt_mirror::{Scrubber, Slot};
 use basalt_replica::LocalScrub;
 use basalt_replica_wire::{CallError, Link, SCRUB_BYTES_MAX, Scrubbed, Session, Suspects};
 
 use super::LocalCopy;
-use super::slots::Slot;
 use crate::replication::ReplicaSpec;
 
 /// Timeout of a step, so that a hung disk does not keep a slot from the other pools.

@@ -30,6 +30,7 @@ use futures::future::join_all;
 use tracing::debug;
 
 use super::{Coordinator, RETRY_FIRST, State, unless};
+use crate::slots::{Priority, Slots};
 
 /// Longest wait of a write in a freeze. Including their own latency, writes then take less than 2 s.
 const FREEZE_MAX: Duration = Duration::from_millis(1800);
@@ -37,10 +38,17 @@ const FREEZE_MAX: Duration = Duration::from_millis(1800);
 const ATTEMPT_DELAY_MAX: Duration = Duration::from_secs(10);
 /// Repeated calls to a replica that is not ready, after which the attempt fails.
 const RECALLS_MAX: u32 = 10;
+/// Attempts that the mirrors of a reactor make at a time; further ones wait, and hold no writes meanwhile.
+/// Hundreds at once would make the replicas miss the deadlines of their flushes.
+const ATTEMPTS_MAX: usize = 32;
+
+/// Slots for the attempts of a reactor's mirrors.
+struct Attempts(Slots);
 
 impl Coordinator {
     /// Takes the requested snapshots. A reported one is never taken again: raft may have committed it.
     pub(super) async fn take_snapshots(self: Rc<Self>) {
+        let attempts = self.handle.singleton(|| Rc::new(Attempts(Slots::new(ATTEMPTS_MAX))));
         let mut failures = 0_u32;
         loop {
             let is_steady = |state: &State| {
@@ -51,8 +59,13 @@ impl Coordinator {
             self.until(|state| state.snapshots_due().next().is_some() && is_steady(state)).await;
             let due: Vec<_> = self.state.borrow().snapshots_due().collect();
             for id in due {
+                let slot = attempts.0.acquire((Priority::Normal, self.handle.now(), id)).await;
+                if !is_steady(&self.state.borrow()) {
+                    break;
+                }
                 let began = self.handle.now();
                 let holders = self.take_snapshot(id).await;
+                drop(slot);
                 debug!(volume = self.name(), snapshot = %id, ?holders, "snapshot attempt ended");
                 if let Some(holders) = holders {
                     mark!("mirror-snapshot-prepared");

@@ -1,5 +1,6 @@
 //! Hosts' requests while the set stays the same.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_bdev::{
@@ -11,7 +12,7 @@ use basalt_ids::VolumeId;
 use futures::future::{join, join_all};
 
 use crate::replica::{Blocks, Fault};
-use crate::rig::{BLOCKS, SECOND, filled, run, serving};
+use crate::rig::{BLOCKS, Rig, SECOND, filled, run, serving};
 
 #[test]
 fn a_mirror_is_a_block_device() {
@@ -212,6 +213,27 @@ fn a_snapshot_of_an_idle_volume_waits_for_a_slow_or_unready_replica() {
             assert_eq!([1, 2, 3].map(|replica| rig.replica(replica).snapshots_taken), [1; 3]);
         });
     }
+}
+
+#[test]
+fn a_burst_of_snapshots_is_taken_in_turns() {
+    run(async |first| {
+        let new_rig = |_| Rc::new(Rig::new(first.world.clone(), first.handles.clone()));
+        let rigs: Vec<_> = (0..40).map(new_rig).collect();
+        for rig in &rigs {
+            rig.take_over().await;
+        }
+        for (number, rig) in (1..).zip(&rigs) {
+            rig.replica(2).fault = Some(Fault::SlowSnapshots);
+            rig.order(|order| order.snapshots_to_take = vec![VolumeId::from_bytes([number; 16])]);
+        }
+        first.sleep(SECOND).await;
+        assert_eq!(rigs.iter().filter(|rig| rig.replica(1).snapshots_taken > 0).count(), 32);
+        for rig in &rigs {
+            rig.replica(2).fault = None;
+        }
+        first.until(|| rigs.iter().all(|rig| !rig.report().snapshots.is_empty())).await;
+    });
 }
 
 #[test]

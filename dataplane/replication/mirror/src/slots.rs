@@ -2,18 +2,20 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::future::poll_fn;
+use std::task::{Poll, Waker};
 
 use basalt_clock::Instant;
 use basalt_ids::VolumeId;
 
-use crate::notify::Notify;
-
 /// Priority of a waiter, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Priority {
+pub enum Priority {
+    /// Work that somebody waits for.
     High,
+    /// Routine work.
     Normal,
+    /// Work that may take long.
     Low,
 }
 
@@ -21,30 +23,33 @@ pub(super) enum Priority {
 type Rank = (Priority, Instant, VolumeId);
 
 /// Semaphore. Each volume waits at most once at a time.
-pub(super) struct Slots {
+pub struct Slots {
     free: Cell<usize>,
-    waiting: RefCell<BTreeMap<Rank, Rc<Notify>>>,
+    waiting: RefCell<BTreeMap<Rank, Waker>>,
 }
 
 /// Slot, or a place in the queue for one. Dropping it lets the next waiter in.
-pub(super) struct Slot<'a> {
+pub struct Slot<'a> {
     slots: &'a Slots,
     rank: Rank,
     is_held: bool,
 }
 
 impl Slots {
-    pub(super) fn new(count: usize) -> Self {
+    /// Semaphore with `count` slots.
+    #[must_use]
+    pub fn new(count: usize) -> Self {
         Self { free: Cell::new(count), waiting: RefCell::default() }
     }
 
     /// Waits for a slot. The future may be dropped.
-    pub(super) async fn acquire(&self, rank: Rank) -> Slot<'_> {
-        let (mut slot, doorbell) = (Slot { slots: self, rank, is_held: false }, Rc::<Notify>::default());
-        self.waiting.borrow_mut().insert(rank, Rc::clone(&doorbell));
-        while self.free.get() == 0 || self.first() != Some(rank) {
-            doorbell.wait().await;
-        }
+    pub async fn acquire(&self, rank: Rank) -> Slot<'_> {
+        let mut slot = Slot { slots: self, rank, is_held: false };
+        poll_fn(|context| {
+            self.waiting.borrow_mut().insert(rank, context.waker().clone());
+            if self.free.get() > 0 && self.first() == Some(rank) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
         self.free.update(|free| free - 1);
         slot.is_held = true;
         self.dequeue(rank);
@@ -59,14 +64,15 @@ impl Slots {
         let mut waiting = self.waiting.borrow_mut();
         waiting.remove(&rank);
         if let Some(next) = waiting.values().next() {
-            next.ring();
+            next.wake_by_ref();
         }
     }
 }
 
 impl Slot<'_> {
     /// True if the holder should make way for a waiter with a high priority.
-    pub(super) fn is_preempted(&self) -> bool {
+    #[must_use]
+    pub fn is_preempted(&self) -> bool {
         self.rank.0 != Priority::High && matches!(self.slots.first(), Some((Priority::High, ..)))
     }
 }
