@@ -21,10 +21,13 @@ use crate::discovery::ListenerAddress;
 use crate::namespace::{Backing, Namespace, NamespaceIdentity, NamespaceParts, Nsid};
 use crate::subsystem::{Subsystem, SubsystemConfig, SubsystemError};
 
+/// Most subsystems of replicas. Each copy of a snapshot has one too. Adding a further one is refused.
+const REPLICAS_MAX: usize = 65_536;
+
 /// Settings of a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TargetOptions {
-    /// Most subsystems for hosts. As many again are allowed for replicas. Adding a further one is refused.
+    /// Most subsystems for hosts. Adding a further one is refused. Replicas have their own limit.
     pub subsystems_max: usize,
     /// I/O queues that a controller may have.
     pub io_queues_max: u16,
@@ -277,7 +280,7 @@ impl Target {
             return Err(TargetError::SubsystemExists(nqn));
         }
         let alike = |other: &&Arc<Subsystem>| other.handler().is_some() == subsystem.handler().is_some();
-        let max = self.options.subsystems_max;
+        let max = if subsystem.handler().is_some() { REPLICAS_MAX } else { self.options.subsystems_max };
         if state.subsystems.len() >= max && state.subsystems.values().filter(alike).count() >= max {
             return Err(TargetError::SubsystemLimit(max));
         }
