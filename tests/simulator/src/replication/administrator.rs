@@ -32,8 +32,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(60);
 pub(super) struct Administrator {
     /// Directory of a member that was copied aside.
     copy: Option<(MemberId, MemoryDisk)>,
-    /// Volumes that were not served at the last look, with their states and the time since which they have
-    /// had them.
+    /// Volumes that were in doubt at the last look, with their states and the time since which they have had
+    /// them.
     seen: BTreeMap<VolumeId, (VolumeState, Instant)>,
     /// Nodes whose copies have lost a choice, and were not seen in the trash yet.
     pub(super) losers: BTreeSet<usize>,
@@ -254,8 +254,8 @@ impl World {
     pub(super) fn decide_doubts(&mut self) {
         self.decide_for_keys();
         let (now, mut before) = (self.now(), std::mem::take(&mut self.administrator.seen));
-        let volumes: Vec<Volume> =
-            self.state.volumes().values().filter(|volume| !volume.state.is_served()).cloned().collect();
+        let is_in_doubt = |volume: &&Volume| !volume.state.is_served() || awaits_witness(&volume.state);
+        let volumes: Vec<Volume> = self.state.volumes().values().filter(is_in_doubt).cloned().collect();
         for volume in volumes {
             let since = before
                 .remove(&volume.id)
@@ -278,7 +278,9 @@ impl World {
     }
 
     fn decide(&mut self, volume: &Volume) {
-        let (VolumeState::Unavailable { reason, .. } | VolumeState::Faulted { reason, .. }) = &volume.state
+        let (VolumeState::Degraded { reason, .. }
+        | VolumeState::Unavailable { reason, .. }
+        | VolumeState::Faulted { reason, .. }) = &volume.state
         else {
             return;
         };
@@ -292,6 +294,9 @@ impl World {
                 self.order(accept(&volume.placement.node))
             }
             ("AwaitingReplica" | "SetUnverified" | "NoInSyncReplica", Some(gone)) => {
+                self.order(Mutation::AbandonNode { name: gone.node().clone() });
+            }
+            (_, Some(gone)) if awaits_witness(&volume.state) => {
                 self.order(Mutation::AbandonNode { name: gone.node().clone() });
             }
             ("AwaitingReplica", None) => match self.destroyed_pool(volume) {
@@ -311,4 +316,10 @@ impl World {
             _ => {}
         }
     }
+}
+
+/// Returns true if a status says that a rebuild waits for a witness, whose node must return or be declared
+/// lost.
+fn awaits_witness(state: &VolumeState) -> bool {
+    matches!(state, VolumeState::Degraded { message, .. } if message.contains("back, or declare it lost"))
 }
