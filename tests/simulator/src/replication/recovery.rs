@@ -12,7 +12,9 @@ use crate::data::volume::Ask;
 use crate::event;
 use crate::run::Violation;
 use basalt_desired::MirrorPhase;
-use basalt_model::{PoolHealth, Replica, ReplicaRole, Snapshot, Volume, VolumeId, VolumeState};
+use basalt_model::{
+    PoolHealth, ProblemReason, Replica, ReplicaRole, Snapshot, Volume, VolumeId, VolumeState,
+};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -126,7 +128,9 @@ impl World {
             let grown = volume.replication.iter().all(|all| all.served_size == volume.spec.size);
             let counted = roles.replicas.len() == usize::from(volume.spec.replicas);
             let expected = if self.is_former(volume) { VolumeState::Released } else { VolumeState::Online };
-            if volume.state != expected || !grown || !counted || !self.is_placed(&roles) {
+            let mut due = Roles { replicas: roles.replicas.clone(), ..roles };
+            due.replicas.retain(|node, _| !self.stays_blank(volume, *node));
+            if volume.state != expected || !grown || !counted || !self.is_placed(&due) {
                 return Some(format!("{} is {:?} with {roles:?}, grown: {grown}", volume.name, volume.state));
             }
         }
@@ -184,6 +188,17 @@ impl World {
                 // No replica is shown as in sync while the set is unverified.
                 all.as_shown(volume.epoch).members().next().is_none()
                     && all.on(&node_name(node)).is_some_and(Replica::is_lost)
+            })
+    }
+
+    /// Returns true for such a copy after a recovery from the disks, which lists it as out of sync. It is not
+    /// rebuilt while the volume says that it waits for that choice.
+    fn stays_blank(&self, volume: &Volume, node: usize) -> bool {
+        self.is_former(volume)
+            && self.administrator.gone_copies.contains(&(volume.id, node))
+            && volume.replication.as_ref().is_some_and(|all| {
+                all.misplaced.as_ref().is_some_and(|it| it.reason == ProblemReason::SetUnverified)
+                    && all.on(&node_name(node)).is_some_and(|copy| copy.role == ReplicaRole::OutOfSync)
             })
     }
 
