@@ -1,7 +1,7 @@
 //! Granting side of pairs (docs/internals/replication-protocol.md, "Pairs").
 //!
-//! A renewal stores one time for the whole pair. A member reads that time through its [`PairSlot`], and adds it
-//! to its own lease before it gives the slot up.
+//! A renewal stores one time for the whole pair. A member reads that time through its [`PairSlot`], and adds
+//! it to its own lease before it gives the slot up.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
