@@ -4,7 +4,7 @@
 //! stable.
 
 use crate::command::{Command, FeatureLevel};
-use crate::data::{Data, RepairPolicy, Snapshot, Volume};
+use crate::data::{Data, Measurements, RepairPolicy, Snapshot, Volume};
 use crate::ids::{ClusterId, Incarnation, MemberId, NodeName, RequestId, Revision, VolumeId};
 use crate::keys::Keys;
 use crate::nodes::{Cordon, Node, Nodes};
@@ -12,12 +12,14 @@ use crate::placement::{Balance, Policies};
 use crate::state::{Member, RequestRecord, State};
 use crate::tables::Table;
 use crate::trash::{DroppedReplicas, Trash};
-use basalt_desired::{Reservation, SpaceReport};
+use basalt_desired::Reservation;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Encoding 1: a JSON document. Self-describing, so that a field can be added with a default.
 const JSON: u8 = 1;
+/// Bytes of a stream that are read at once.
+const READ_BYTES: usize = 1 << 20;
 
 /// Reason why stored bytes are not a command or state.
 #[derive(Debug, thiserror::Error)]
@@ -81,6 +83,14 @@ pub(crate) fn write<T: serde::Serialize>(value: &T, mut out: impl std::io::Write
     serde_json::to_writer(out, value)
 }
 
+/// Decodes a stream without holding its bytes in memory.
+pub(crate) fn read<T: serde::de::DeserializeOwned>(mut stream: impl std::io::Read) -> Result<T, DecodeError> {
+    let mut encoding = [0];
+    stream.read_exact(&mut encoding).map_err(serde_json::Error::io)?;
+    document(&encoding)?;
+    Ok(serde_json::from_reader(std::io::BufReader::with_capacity(READ_BYTES, stream))?)
+}
+
 pub(crate) fn document(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     match bytes.split_first() {
         None => Err(DecodeError::Empty),
@@ -110,7 +120,7 @@ pub(crate) struct Stored {
     #[serde(default)]
     expendable: BTreeSet<VolumeId>,
     #[serde(default)]
-    space: Table<VolumeId, BTreeMap<NodeName, SpaceReport>>,
+    space: Table<VolumeId, Measurements>,
     #[serde(default)]
     reservations: BTreeMap<VolumeId, Reservation>,
     #[serde(default)]

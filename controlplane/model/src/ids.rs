@@ -1,7 +1,8 @@
 //! Identifiers and units, each a type of its own.
 
 pub use basalt_ids::{ClusterId, Epoch, PoolId, VolumeId};
-use serde::{Deserialize, Serialize};
+use compact_str::CompactString;
+use serde::{Deserialize, Serialize, Serializer};
 use std::fmt;
 use std::num::NonZeroU64;
 
@@ -36,12 +37,13 @@ pub enum InvalidName {
     },
 }
 
+/// Declares a checked name. A short one is stored inline, so that a copy or comparison touches no heap.
 macro_rules! string_id {
     ($(#[$doc:meta])* $name:ident, $kind:literal, max $max:literal, $allowed:literal, $check:expr) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(try_from = "String", into = "String")]
-        pub struct $name(String);
+        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+        #[serde(try_from = "String")]
+        pub struct $name(CompactString);
 
         impl $name {
             /// The longest allowed length in bytes.
@@ -61,7 +63,7 @@ macro_rules! string_id {
                 if !check(&value) {
                     return Err(InvalidName::Character { kind, allowed: $allowed, value });
                 }
-                Ok(Self(value))
+                Ok(Self(CompactString::new(value)))
             }
 
             /// The string.
@@ -86,7 +88,13 @@ macro_rules! string_id {
 
         impl From<$name> for String {
             fn from(value: $name) -> String {
-                value.0
+                value.0.into_string()
+            }
+        }
+
+        impl Serialize for $name {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(&self.0)
             }
         }
 

@@ -64,8 +64,9 @@ pub use data::{
     Import, ImportRefusal, ImportRequest, ImportSnapshot, Integrity, IntegrityState, KeepReservation,
     Lifecycle, LinkKey, Need, PathObserved, ReclaimPolicy, RecordedClaim, RepairPolicy, Replica,
     ReplicaInternal, ReplicaPolicy, ReplicaRefusal, ReplicaSet, ReplicaState, ReplicaView, Replication,
-    ReplicationInternal, RevertAction, RevertRefusal, RevertRequest, Reverts, Snapshot, SpaceUse, Volume,
-    VolumeChange, VolumeHealth, VolumeIdentity, VolumeObserved, VolumeSpec, VolumeState, former_name,
+    ReplicationInternal, RevertAction, RevertRefusal, RevertRequest, Reverts, SharedReport, Snapshot,
+    SpaceUse, Volume, VolumeChange, VolumeHealth, VolumeIdentity, VolumeObserved, VolumeSpec, VolumeState,
+    former_name,
 };
 pub use desired::SentStates;
 pub use ids::{

@@ -16,7 +16,8 @@ impl State {
     /// requests of mirrors that have no key. Their links are closed, so they would drop healthy replicas.
     pub fn report_to_propose(&self, mut report: ReportNode) -> Option<ReportNode> {
         for (id, seen) in &mut report.volumes {
-            let mirror = seen.replica.as_mut().and_then(|replica| replica.mirror.as_mut());
+            let with_mirror = seen.replica.as_mut().filter(|replica| replica.mirror.is_some());
+            let mirror = with_mirror.and_then(|replica| replica.mirror.as_mut());
             if let Some(mirror) = mirror
                 && self.data.replication(*id).is_some_and(Replication::is_keyless)
             {

@@ -205,7 +205,8 @@ fn strip_volume(level: FeatureLevel, seen: &mut VolumeObserved) {
     }
     seen.refused_host.take_if(|_| level < TRASH);
     seen.integrity.take_if(|_| level < CHECKSUMS);
-    let Some(replica) = &mut seen.replica else { return };
+    let Some(replica) = seen.replica.as_mut().filter(|_| level < TRANSPORTS.max(RECORDS)) else { return };
+    let replica = &mut **replica;
     if level < TRANSPORTS {
         replica.write_through = false;
         replica.hosts.append(&mut replica.silent_hosts);

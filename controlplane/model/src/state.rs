@@ -4,7 +4,7 @@ use crate::command::{FeatureLevel, Receipt};
 use crate::data::{
     Data, KeepReservation, Lifecycle, RepairPolicy, Snapshot, SpaceUse, Volume, VolumeObserved,
 };
-use crate::encoding::{DecodeError, EncodeError, Stored, document, write};
+use crate::encoding::{DecodeError, EncodeError, Stored, document, read, write};
 use crate::ids::{
     ClusterId, Epoch, Incarnation, MemberId, NodeName, RequestId, Revision, SnapshotName, VolumeId,
     VolumeName,
@@ -20,6 +20,7 @@ use basalt_desired::Reservation;
 use basalt_ids::{KeyId, WrappedKey};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 pub use crate::command::Member;
 
@@ -353,6 +354,11 @@ impl State {
         self.data.ids_on(node)
     }
 
+    /// Returns the number of [`Self::ids_on`].
+    pub fn count_on(&self, node: &NodeName) -> usize {
+        self.data.count_on(node)
+    }
+
     /// Returns true if a volume or snapshot has a replica on this node.
     pub fn has_replica(&self, node: &NodeName, id: VolumeId) -> bool {
         self.data.has_replica(node, id)
@@ -366,6 +372,11 @@ impl State {
     /// Last report of a node about its replica of a volume or snapshot that is in use.
     pub fn last_report(&self, node: &NodeName, id: VolumeId) -> Option<&VolumeObserved> {
         self.data.last_report(node, id)
+    }
+
+    /// Same as [`Self::last_report`], without a copy; `None` also for a volume or snapshot without a mirror.
+    pub fn shared_report(&self, node: &NodeName, id: VolumeId) -> Option<&Arc<VolumeObserved>> {
+        self.data.shared_report(node, id)
     }
 
     /// Claims of volumes and snapshots on a pool.
@@ -408,6 +419,11 @@ impl State {
             return write(&forgetful, out);
         }
         write(self, out)
+    }
+
+    /// Decodes the bytes of [`State::encode`] without holding them in memory.
+    pub fn read_from(stream: impl std::io::Read) -> Result<Self, DecodeError> {
+        read(stream)
     }
 
     /// Decodes the bytes of [`State::encode`].

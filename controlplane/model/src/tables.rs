@@ -1,5 +1,6 @@
 //! Maps of the state: [`Table`], whose clones share their records, and editing of maps without empty values.
 
+use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +15,15 @@ type Leaf<K, V> = Arc<Vec<(K, Arc<V>)>>;
 /// Iterator over one half of each pair of an [`Iter`].
 type Halves<'a, K, V, T> = iter::Map<Iter<'a, K, V>, fn((&'a K, &'a V)) -> &'a T>;
 
-/// Ordered copy-on-write map. A clone copies one pointer for each leaf. The first change to a shared record
-/// copies that record, and the keys and pointers of its leaf.
+/// Ordered copy-on-write map. A clone copies one pointer and one key for each leaf. The first change to a
+/// shared record copies that record, and the keys and pointers of its leaf.
 ///
 /// Order, equality and the stored form are those of a `BTreeMap`. None depends on the division into leaves.
 #[derive(Clone)]
 pub struct Table<K, V> {
     leaves: Vec<Leaf<K, V>>,
+    /// Lower bound of the keys of each leaf but the first, so that a search reads only one leaf.
+    bounds: Vec<K>,
     len: usize,
 }
 
@@ -113,6 +116,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         if records.len() > LEAF_RECORDS_MAX {
             let upper = records.split_off(LEAF_RECORDS_MAX / 2);
             records.shrink_to_fit();
+            self.bounds.insert(leaf, upper[0].0.clone());
             self.leaves.insert(leaf + 1, Arc::new(upper));
         }
         self.len += 1;
@@ -124,6 +128,9 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         let (_, value) = Arc::make_mut(&mut self.leaves[leaf]).remove(slot);
         if self.leaves[leaf].is_empty() {
             self.leaves.remove(leaf);
+            if !self.bounds.is_empty() {
+                self.bounds.remove(leaf.saturating_sub(1));
+            }
         }
         self.len -= 1;
         Some(Arc::unwrap_or_clone(value))
@@ -134,7 +141,14 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
     where
         V: Default + PartialEq,
     {
-        let mut value = self.remove(key).unwrap_or_default();
+        if let Some(value) = self.get_mut(key) {
+            let result = change(value);
+            if *value == V::default() {
+                self.remove(key);
+            }
+            return result;
+        }
+        let mut value = V::default();
         let result = change(&mut value);
         if value != V::default() {
             self.insert(key.clone(), value);
@@ -150,7 +164,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
 
     /// Returns the leaf to which a key belongs, and the result of a binary search in that leaf.
     fn search(&self, key: &K) -> (usize, Result<usize, usize>) {
-        let leaf = self.leaves.partition_point(|records| records[0].0 <= *key).saturating_sub(1);
+        let leaf = self.bounds.partition_point(|bound| bound <= key);
         let Some(records) = self.leaves.get(leaf) else { return (0, Err(0)) };
         (leaf, records.binary_search_by(|(other, _)| other.cmp(key)))
     }
@@ -187,7 +201,7 @@ impl<K: Ord + Clone, V: Clone> ops::Index<&K> for Table<K, V> {
 
 impl<K, V> Default for Table<K, V> {
     fn default() -> Self {
-        Self { leaves: Vec::new(), len: 0 }
+        Self { leaves: Vec::new(), bounds: Vec::new(), len: 0 }
     }
 }
 
@@ -227,7 +241,27 @@ where
     V: Deserialize<'de> + Clone,
 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        BTreeMap::<K, V>::deserialize(deserializer).map(Self::from)
+        deserializer.deserialize_map(Self::default())
+    }
+}
+
+/// A table takes its records one by one. A plain map in between would double the memory of a large state.
+impl<'de, K, V> Visitor<'de> for Table<K, V>
+where
+    K: Deserialize<'de> + Ord + Clone,
+    V: Deserialize<'de> + Clone,
+{
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((key, value)) = map.next_entry()? {
+            self.insert(key, value);
+        }
+        Ok(self)
     }
 }
 

@@ -201,7 +201,8 @@ impl Cluster {
             paths: vec![path.clone()],
             replica: replica_report(order, |node| {
                 self.dead.as_ref().is_some_and(|dead| dead.as_str() == node)
-            }),
+            })
+            .map(Into::into),
             ..VolumeObserved::default()
         };
         let report = Report {

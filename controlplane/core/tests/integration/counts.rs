@@ -249,7 +249,7 @@ fn report(session: SessionId, desired: &DesiredNode, replicas: u8) -> Report {
     for volume in &desired.volumes {
         let seen = report.volumes.get_mut(&volume.id).unwrap();
         seen.attached_revision = volume.attached.revision.map(Revision);
-        seen.replica = replica_report(volume);
+        seen.replica = replica_report(volume).map(Into::into);
         // A snapshot's copy exists only once the mirror has taken it.
         let mut local =
             volume.replication.iter().flat_map(|set| set.replicas.iter().filter(|it| it.id == set.local));

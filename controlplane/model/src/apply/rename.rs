@@ -66,7 +66,7 @@ impl Applier<'_> {
         self.hand_over_pools(rename);
         let ids: Vec<VolumeId> = self.state.ids_on(from).collect();
         for &id in &ids {
-            self.touch(id, |dataset| rename.dataset(dataset).map_or((), forget_report));
+            self.touch(id, |dataset| rename.dataset(dataset, outlasts_daemon));
         }
         ids.into_iter().for_each(|id| self.mark_desired_changed(id));
         self.state.data.rename_in_space(from, to);
@@ -140,23 +140,23 @@ impl Rename<'_> {
     }
 
     fn trashed(self, entry: &mut Trashed) {
-        self.dataset(entry.data.get_mut());
+        self.dataset(entry.data.get_mut(), |_| true);
         rename_key(&mut entry.reported, self.from, self.to);
         entry.purge.iter_mut().for_each(|tombstone| self.name(&mut tombstone.node));
     }
 
-    /// Returns the report about the replica that was renamed.
-    fn dataset(self, dataset: DatasetMut<'_>) -> Option<&mut Option<VolumeObserved>> {
+    /// Renames a replica. Its report stays only if `keeps` accepts it.
+    fn dataset(self, dataset: DatasetMut<'_>, keeps: fn(&VolumeObserved) -> bool) {
         if let Lifecycle::Deleting(tombstone) = dataset.lifecycle {
             self.name(&mut tombstone.node);
         }
-        dataset.replicas.rename_node(self.from, self.to)
+        dataset.replicas.rename_node(self.from, self.to, keeps);
     }
 }
 
-/// Drops the former daemon's report about a renamed replica. It would show the replica as online before the
-/// new daemon has opened it, and the scheduler could delete another replica for that.
-fn forget_report(report: &mut Option<VolumeObserved>) {
+/// Returns false for the former daemon's report about a renamed replica. It would show the replica as online
+/// before the new daemon has opened it, and the scheduler could delete another replica for that.
+fn outlasts_daemon(seen: &VolumeObserved) -> bool {
     // The record of a return from the trash is the control plane's own, and never says "online".
-    report.take_if(|seen| !seen.is_returning() && !seen.is_purged());
+    seen.is_returning() || seen.is_purged()
 }

@@ -68,7 +68,7 @@ impl Applier<'_> {
             let Some(replication) = &mut volume.replication else { return };
             if let Some(replica) = replication.get_mut(replica) {
                 replica.internal.provisioned |= first;
-                replica.internal.observed = Some(observed);
+                replica.internal.observed = Some(observed.into());
             }
             desired_changed |= mirror.as_ref().is_some_and(|mirror| swap_set(replication, mirror));
             desired_changed |= settle_geometry(volume);
@@ -119,7 +119,7 @@ impl Applier<'_> {
         }
         self.annotate(id, |copies| {
             if let Some(copy) = copies.get_mut(copy) {
-                copy.internal.observed = Some(observed);
+                copy.internal.observed = Some(observed.into());
             }
         });
     }

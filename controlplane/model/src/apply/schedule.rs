@@ -132,7 +132,8 @@ impl Applier<'_> {
         let (mut set, only) =
             (Replication::new(links, Stage::Running, dataset.size, None), dataset.replicas.main());
         let first = set.add(only.placement.clone(), ReplicaRole::InSync);
-        (first.internal.provisioned, first.internal.observed) = (true, only.observed.cloned());
+        (first.internal.provisioned, first.internal.observed) =
+            (true, only.observed.cloned().map(Into::into));
         let (first, recovered) = (first.id, self.is_recovered_since(dataset.created));
         match dataset.kind {
             Kind::Volume(volume) if !self.state.may_replicate(volume) => return,

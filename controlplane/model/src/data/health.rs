@@ -62,7 +62,7 @@ fn refresh_snapshot(snapshot: &mut Snapshot, nodes: &Nodes) -> bool {
     let changed = refresh_replicas(replication, snapshot.epoch, nodes);
     let Some(representative) = representative(replication) else { return changed };
     let gave_way =
-        replication.replicas.iter().find_map(|it| expended(&it.placement, it.internal.observed.as_ref()));
+        replication.replicas.iter().find_map(|it| expended(&it.placement, it.internal.observed.as_deref()));
     let state = match () {
         () if snapshot.lifecycle == Lifecycle::Released => VolumeState::Released,
         () if snapshot.taken_at.is_none() => VolumeState::Creating,
@@ -134,7 +134,7 @@ fn representative(replication: &Replication) -> Option<&Replica> {
 
 /// Returns the report of a replica, without the parts that concern only that replica.
 fn common_report(replica: &Replica) -> Option<VolumeObserved> {
-    Some(VolumeObserved { replica: None, integrity: None, ..replica.internal.observed.clone()? })
+    Some(VolumeObserved { replica: None, integrity: None, ..replica.internal.observed.as_deref()?.clone() })
 }
 
 fn refresh_replicas(replication: &mut Replication, epoch: Epoch, nodes: &Nodes) -> bool {
@@ -177,7 +177,7 @@ fn paths(
     for replica in replication.target_replica().into_iter().chain(standbys) {
         let serves = Some(replica.id) == replication.target && replication.serves(epoch);
         let ana = if serves { AnaState::Optimized } else { AnaState::Inaccessible };
-        let reported = replica.internal.observed.iter().flat_map(of_transport);
+        let reported = replica.internal.observed.as_deref().into_iter().flat_map(of_transport);
         paths.extend(reported.map(|path| PathObserved { ana, ..path.clone() }));
     }
     paths

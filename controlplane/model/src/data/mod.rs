@@ -16,6 +16,7 @@ mod replica_view;
 mod replication;
 mod reservation;
 mod revert;
+mod shared_report;
 mod snapshot;
 mod socket;
 mod space_use;
@@ -43,7 +44,9 @@ pub use replication::{
 pub(crate) use replication::{Links, Stage};
 pub use reservation::KeepReservation;
 pub use revert::{RevertAction, RevertRefusal, RevertRequest, Reverts, former_name};
+pub use shared_report::SharedReport;
 pub use snapshot::Snapshot;
+pub(crate) use space_use::Measurements;
 pub use space_use::SpaceUse;
 
 #[cfg(test)]
@@ -59,12 +62,13 @@ pub use volume::{
 use crate::ids::{Bytes, NodeName, Revision, SnapshotName, VolumeId, VolumeName};
 use crate::nodes::{CommittedSpace, Placement};
 use crate::tables::Table;
-use basalt_desired::{Reservation, SpaceReport};
+use basalt_desired::Reservation;
 use basalt_ids::KeyId;
 use index::{Index, Listing};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::sync::Arc;
 
 /// Tables of volumes and snapshots. Every change goes through a method that also updates the index.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -77,7 +81,7 @@ pub(crate) struct Data {
     expendable: BTreeSet<VolumeId>,
     /// Last measurement of each replica of a volume or snapshot, by its node.
     #[serde(skip_serializing_if = "Table::is_empty")]
-    space: Table<VolumeId, BTreeMap<NodeName, SpaceReport>>,
+    space: Table<VolumeId, Measurements>,
     /// Reservations by volume; a volume without one has the default.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     reservations: BTreeMap<VolumeId, Reservation>,
@@ -95,7 +99,7 @@ impl Data {
         volumes: Table<VolumeId, Volume>,
         snapshots: Table<VolumeId, Snapshot>,
         expendable: BTreeSet<VolumeId>,
-        space: Table<VolumeId, BTreeMap<NodeName, SpaceReport>>,
+        space: Table<VolumeId, Measurements>,
         reservations: BTreeMap<VolumeId, Reservation>,
     ) -> Self {
         let mut index = Index::default();
@@ -168,10 +172,21 @@ impl Data {
         ids.filter_map(|id| self.snapshots.get(id))
     }
 
+    /// Same as [`Self::snapshots_of`], without reading their records.
+    pub(crate) fn snapshot_ids_of(&self, volume: VolumeId) -> impl Iterator<Item = VolumeId> {
+        self.index.snapshots_by_source.get(&volume).into_iter().flatten().copied()
+    }
+
     /// Ids of the volumes, then of the snapshots with a replica on this node.
     pub(crate) fn ids_on(&self, node: &NodeName) -> impl Iterator<Item = VolumeId> {
         let sets = [self.index.by_node.get(node), self.index.snapshots_by_node.get(node)];
         sets.into_iter().flatten().flatten().copied()
+    }
+
+    /// Returns the number of [`Self::ids_on`].
+    pub(crate) fn count_on(&self, node: &NodeName) -> usize {
+        let sets = [self.index.by_node.get(node), self.index.snapshots_by_node.get(node)];
+        sets.into_iter().flatten().map(BTreeSet::len).sum()
     }
 
     /// Returns true if [`Self::ids_on`] has this id.
@@ -187,6 +202,12 @@ impl Data {
             .replicas
             .on(node)?
             .observed
+    }
+
+    /// Same as [`Self::last_report`], without a copy; `None` also for a volume or snapshot without a mirror.
+    pub(crate) fn shared_report(&self, node: &NodeName, id: VolumeId) -> Option<&Arc<VolumeObserved>> {
+        let dataset = self.dataset(id).filter(|dataset| *dataset.lifecycle == Lifecycle::Active)?;
+        dataset.replicas.mirror()?.on(node)?.internal.observed.as_ref()
     }
 
     /// Record of the mirror of a volume or snapshot, if it has one.

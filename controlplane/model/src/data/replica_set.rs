@@ -9,6 +9,7 @@ use crate::ids::{Bytes, NodeName};
 use crate::nodes::{Node, Placement};
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
+use std::sync::Arc;
 
 /// The replicas of a volume or snapshot: one or more, each on another node.
 #[derive(Debug, Clone, Copy)]
@@ -149,7 +150,7 @@ impl<'a> ReplicaSet<'a> {
     }
 }
 
-impl<'a> ReplicaSetMut<'a> {
+impl ReplicaSetMut<'_> {
     /// Changes the record of the mirror, if there is one.
     pub(crate) fn edit_mirror(self, change: impl FnOnce(&mut Replication)) {
         if let Some(set) = self.mirror {
@@ -171,23 +172,21 @@ impl<'a> ReplicaSetMut<'a> {
         *self.observed = Some(next(self.observed.take(), size));
         for replica in self.mirror.into_iter().flat_map(|set| &mut set.replicas) {
             let size = replica.size();
-            replica.internal.observed = Some(next(replica.internal.observed.take(), size));
+            let last = replica.internal.observed.take().map(Arc::unwrap_or_clone);
+            replica.internal.observed = Some(next(last, size).into());
         }
     }
 
-    /// Gives the replica on node `from` to node `to`, and returns its report.
-    pub(crate) fn rename_node(
-        self,
-        from: &NodeName,
-        to: &NodeName,
-    ) -> Option<&'a mut Option<VolumeObserved>> {
+    /// Gives the replica on node `from` to node `to`. Its report stays only if `keeps` accepts it.
+    pub(crate) fn rename_node(self, from: &NodeName, to: &NodeName, keeps: fn(&VolumeObserved) -> bool) {
         if self.placement.node == *from {
             self.placement.node.clone_from(to);
         }
-        let Some(set) = self.mirror else { return Some(self.observed) };
-        let replica = set.replicas.iter_mut().find(|replica| replica.node() == from)?;
-        replica.placement.node.clone_from(to);
-        Some(&mut replica.internal.observed)
+        let Some(set) = self.mirror else { return drop(self.observed.take_if(|seen| !keeps(seen))) };
+        if let Some(replica) = set.replicas.iter_mut().find(|replica| replica.node() == from) {
+            replica.placement.node.clone_from(to);
+            replica.internal.observed.take_if(|seen| !keeps(seen));
+        }
     }
 
     /// Takes the replica on a node out of a mirrored set. Returns true if the others keep the data. One of

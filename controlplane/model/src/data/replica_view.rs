@@ -280,7 +280,7 @@ impl Replica {
             message: message.map(String::as_str),
             is_online: self.is_online(),
             provisioned: self.internal.provisioned,
-            observed: self.internal.observed.as_ref(),
+            observed: self.internal.observed.as_deref(),
         }
     }
 }

@@ -11,6 +11,7 @@ use basalt_desired::{
 use basalt_ids::{ReplicaId, SetVersion};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 pub use basalt_desired::LinkKey;
 
@@ -130,7 +131,8 @@ pub struct ReplicaInternal {
     pub(crate) slot: u8,
     /// True once the data was reported to exist. From then on it is never created again.
     pub(crate) provisioned: bool,
-    pub(crate) observed: Option<VolumeObserved>,
+    /// Last report, which views of the state and the leader's session with its node share.
+    pub(crate) observed: Option<Arc<VolumeObserved>>,
     /// True if the replica was found on its node after a recovery. Its role says nothing until the set is
     /// verified.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -248,7 +250,8 @@ impl Replication {
 
     /// Returns true if all members were purged before they could be brought back from the trash.
     pub(crate) fn is_purged(&self) -> bool {
-        self.members().all(|member| member.internal.observed.as_ref().is_some_and(VolumeObserved::is_purged))
+        self.members()
+            .all(|member| member.internal.observed.as_deref().is_some_and(VolumeObserved::is_purged))
     }
 
     /// The replica in this pool.
@@ -365,7 +368,7 @@ impl Replica {
     }
 
     pub(crate) fn report(&self) -> Option<&ReplicaReport> {
-        self.internal.observed.as_ref()?.replica.as_ref()
+        self.internal.observed.as_ref()?.replica.as_deref()
     }
 
     /// Set that it has stored, as reported behind the fence of this epoch.

@@ -6,8 +6,8 @@
 use super::Data;
 use crate::ids::{Bytes, NodeName, VolumeId};
 use crate::nodes::Placement;
-use crate::tables::rename_key;
 use basalt_desired::SpaceReport;
+use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeMap;
 
 /// Space of one volume or snapshot in one pool. May lag by a few seconds.
@@ -38,6 +38,38 @@ impl SpaceUse {
     }
 }
 
+/// Last measurements of the replicas of one volume or snapshot, ascending by node. They are stored as a map,
+/// which in memory would take four times the space.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "BTreeMap<NodeName, SpaceReport>")]
+pub(crate) struct Measurements(Vec<(NodeName, SpaceReport)>);
+
+impl Measurements {
+    fn get(&self, node: &NodeName) -> Option<SpaceReport> {
+        self.0.iter().find(|(other, _)| other == node).map(|(_, report)| *report)
+    }
+
+    fn set(&mut self, node: &NodeName, report: Option<SpaceReport>) {
+        self.0.retain(|(other, _)| other != node);
+        if let Some(report) = report {
+            self.0.reserve_exact(1);
+            self.0.insert(self.0.partition_point(|(other, _)| other < node), (node.clone(), report));
+        }
+    }
+}
+
+impl From<BTreeMap<NodeName, SpaceReport>> for Measurements {
+    fn from(map: BTreeMap<NodeName, SpaceReport>) -> Self {
+        Self(map.into_iter().collect())
+    }
+}
+
+impl Serialize for Measurements {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().map(|(node, report)| (node, report)))
+    }
+}
+
 impl Data {
     /// Returns the space of a volume or snapshot in each pool that has measured it. The pool of its
     /// `placement` comes first.
@@ -63,7 +95,7 @@ impl Data {
 
     /// Returns the last measurement of a node's replica.
     pub(crate) fn measured(&self, id: VolumeId, node: &NodeName) -> Option<SpaceReport> {
-        self.space.get(&id)?.get(node).copied()
+        self.space.get(&id)?.get(node)
     }
 
     /// Returns the sum of the charges of a volume and its snapshots in a pool, as far as they are measured.
@@ -103,16 +135,21 @@ impl Data {
     }
 
     pub(crate) fn record_space(&mut self, id: VolumeId, node: &NodeName, report: SpaceReport) {
-        self.space.edit(&id, |reports| reports.insert(node.clone(), report));
+        self.space.edit(&id, |reports| reports.set(node, Some(report)));
     }
 
     /// Forgets the measurement of a replica that is removed.
     pub(crate) fn forget_space(&mut self, id: VolumeId, node: &NodeName) {
-        self.space.edit(&id, |reports| reports.remove(node));
+        self.space.edit(&id, |reports| reports.set(node, None));
     }
 
     /// Hands the measurements of a renamed node over.
     pub(crate) fn rename_in_space(&mut self, from: &NodeName, to: &NodeName) {
-        self.space.values_mut().for_each(|reports| rename_key(reports, from, to));
+        for reports in self.space.values_mut() {
+            if let Some(report) = reports.get(from) {
+                reports.set(from, None);
+                reports.set(to, Some(report));
+            }
+        }
     }
 }

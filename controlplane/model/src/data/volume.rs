@@ -1,9 +1,9 @@
 //! Volumes: specification, identity and last report.
 
-use super::{Attachments, Integrity, RecordedClaim, Replication, Reverts, VolumeSpec};
+use super::{Attachments, Integrity, RecordedClaim, Replication, Reverts, SharedReport, VolumeSpec};
 use crate::ids::{Bytes, Epoch, HostNqn, NodeName, ObjectUid, Revision, Timestamp, VolumeId, VolumeName};
 use crate::nodes::{CommittedSpace, Demand, Placement, Problem, ProblemReason, SocketObserved, Tombstone};
-use basalt_desired::{IntegrityReport, Reason, ReplicaReport};
+use basalt_desired::{IntegrityReport, Reason};
 use basalt_ids::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -274,7 +274,7 @@ pub struct VolumeObserved {
     pub portals: Vec<PathObserved>,
     /// State of the replica, in the report of a node about one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub replica: Option<ReplicaReport>,
+    pub replica: Option<SharedReport>,
     /// Integrity of the copy, if it has checksums. Progress is stored in coarse steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub integrity: Option<IntegrityReport>,

@@ -68,7 +68,7 @@ pub(super) fn of_node(known: Option<&NodeObserved>, seen: &NodeObserved) -> Diff
 pub(super) fn of_replica(known: Option<&VolumeObserved>, seen: &VolumeObserved) -> Difference {
     compare(known, seen, |volume, figures| {
         figures.extend(volume.allocated.as_mut().map(|allocated| bytes(&mut allocated.0)));
-        if let Some(replica) = &mut volume.replica {
+        if let Some(replica) = volume.replica.as_deref_mut() {
             figures.extend(replica.copied_percent.as_mut().map(progress));
             if let Some(mirror) = &mut replica.mirror {
                 figures.extend(mirror.rebuilds.values_mut().map(progress));

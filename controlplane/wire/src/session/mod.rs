@@ -440,7 +440,7 @@ pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> 
     let mut volumes = BTreeMap::new();
     for volume in report.volumes {
         let mut observed = decode_observed(required("report.volumes.observed", volume.observed)?)?;
-        observed.replica = volume.replica.map(replication::decode_report).transpose()?;
+        observed.replica = volume.replica.map(replication::decode_report).transpose()?.map(Into::into);
         let id = uuid("report.volumes.id", &volume.id)?;
         if volumes.insert(id, observed).is_some() {
             return Err(WireError::Duplicate { field: "report.volumes", key: volume.id });

@@ -276,7 +276,7 @@ fn reports_arrive_whole() {
         refused_host: Some("nqn.2026-01.example:b".into()),
         integrity: Some(crate::integrity::tests::report()),
         attached_revision: Some(basalt_model::Revision(9)),
-        replica: Some(replica_report()),
+        replica: Some(replica_report().into()),
         paths: vec![PathObserved { node: "n1".parse().unwrap(), address, ana: AnaState::Optimized }],
         rdma_paths: vec![PathObserved {
             node: "n1".parse().unwrap(),

@@ -48,7 +48,7 @@ impl Volume {
     pub(crate) fn verified_set(&self) -> Option<Set> {
         let has_moved = |replica: &Replica, members: &BTreeSet<ReplicaId>| {
             self.lifecycle == Lifecycle::Released
-                && replica.internal.observed.as_ref().is_some_and(VolumeObserved::is_missing)
+                && replica.internal.observed.as_deref().is_some_and(VolumeObserved::is_missing)
                 && members.last() > Some(&replica.id)
         };
         self.replication.as_ref()?.newest_set_without(self.epoch, has_moved).ok()

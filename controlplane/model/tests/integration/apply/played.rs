@@ -319,7 +319,7 @@ impl Played {
             }
             let target = all.replicas.iter().find(|replica| Some(replica.id) == all.target);
             let (version, members) = self.records.get(&(order.id, all.local)).cloned().unwrap_or_default();
-            seen.replica = Some(ReplicaReport {
+            let report = ReplicaReport {
                 id: all.local,
                 block_size: self.blocks.get(usize::from(n)).copied().or(Some(if n == 1 {
                     512
@@ -339,7 +339,8 @@ impl Played {
                 mirror: (all.target == Some(all.local)).then(|| self.run_mirror(n, order, all)),
                 write_through: false,
                 silent_hosts: Default::default(),
-            });
+            };
+            seen.replica = Some(report.into());
         }
         let is_new = order.provision == basalt_desired::Provision::Create;
         if self.slow && is_new && matches!(order.content, Content::Imported { .. }) {

@@ -682,7 +682,7 @@ impl Control {
                     .map(|&address| PathObserved { address, ..path.clone() })
                     .collect(),
                 paths: vec![path],
-                replica: replicas::report(volume, self.rebuilt_percent),
+                replica: replicas::report(volume, self.rebuilt_percent).map(Into::into),
             };
             (volume.id, observed)
         });
