@@ -1,15 +1,18 @@
 //! Incremental desired states (docs/internals/desired-state.md).
 //!
-//! The leader remembers the entries that it has sent to each node. A [`Change`] marks the entries that are
-//! built from the changed record as stale. The node's next state rebuilds only those, and names the others
-//! as runs of the state before. With debug assertions, each result is compared with the whole computation.
+//! The leader remembers a digest of each entry that it has sent to a node. A [`Change`] marks the entries
+//! that are built from the changed record as stale. The node's next state rebuilds only those, and names the
+//! others as runs of the state before. With debug assertions, each result is compared with the whole
+//! computation.
 
 use super::addresses;
+use crate::data::{ReplicaSet, Snapshot};
 use crate::ids::{NodeName, VolumeId};
 use crate::state::{Change, State};
 use basalt_clock::mark;
 use basalt_desired::{Delta, DesiredNode, DesiredVolume, Run};
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hasher as _};
 use std::net::SocketAddr;
 use std::ops::Bound;
 
@@ -21,6 +24,8 @@ pub struct SentStates {
     holders: BTreeMap<VolumeId, Vec<NodeName>>,
     /// Volumes whose entry may list a snapshot, by the snapshot. The state no longer has a removed snapshot.
     sources: BTreeMap<VolumeId, VolumeId>,
+    /// Volumes that had a limit of bandwidth when the entry of one of their snapshots was built.
+    limited: BTreeSet<VolumeId>,
     /// Last seen addresses of the nodes, which the entries of their peers contain.
     addresses: BTreeMap<NodeName, [Vec<SocketAddr>; 2]>,
 }
@@ -28,12 +33,29 @@ pub struct SentStates {
 /// Entries of one node, without its saved replicas. Those are few, and are always sent.
 #[derive(Debug, Default)]
 struct Sent {
-    /// Entries in ascending order. They are boxed, so that an insertion moves little.
-    entries: Vec<((Section, VolumeId), Box<DesiredVolume>)>,
+    /// Entries in ascending order.
+    entries: Vec<((Section, VolumeId), Digest)>,
+    /// The entries themselves, for the comparison with the whole computation.
+    #[cfg(debug_assertions)]
+    whole: Option<DesiredNode>,
     /// Ids whose entries may have changed, appeared or gone.
     stale: BTreeSet<VolumeId>,
     /// False until the first state is built, and after a change that may affect every entry.
     is_tracked: bool,
+}
+
+/// Hash of an entry. It is compared only with the next version of that entry, and never leaves the process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Digest(u64);
+
+impl Digest {
+    /// Hashes the form in which a daemon stores the entry.
+    fn of(entry: &DesiredVolume) -> Self {
+        let (mut hasher, mut bytes) = (DefaultHasher::new(), Vec::with_capacity(1_000));
+        serde_json::to_writer(&mut bytes, entry).expect("an entry has a JSON form");
+        hasher.write(&bytes);
+        Self(hasher.finish())
+    }
 }
 
 /// Part of the list of entries.
@@ -48,24 +70,21 @@ impl SentStates {
     /// Returns `None` for an unknown node or before the bootstrap.
     pub fn next_delta(&mut self, state: &State, name: &NodeName) -> Option<Delta> {
         let rest = state.desired_with(name, Vec::new())?;
-        let base = cfg!(debug_assertions)
-            .then(|| DesiredNode { volumes: self.entries(name).cloned().collect(), ..rest.clone() });
         let (mut volumes, unchanged) = self.rebuild(state, name);
         volumes.extend(state.saved_entries(name));
         let delta = Delta { state: DesiredNode { volumes, ..rest }, unchanged };
-        debug_assert_eq!(
-            delta.clone().apply(base.as_ref()).map(|whole| whole.volumes),
-            Some(state.entries_on(name).collect::<Vec<_>>()),
-            "a change of the desired state of {name} was missed"
-        );
+        #[cfg(debug_assertions)]
+        if let Some(Sent { whole, .. }) = self.nodes.get_mut(name) {
+            *whole = delta.clone().apply(whole.as_ref());
+            assert_eq!(*whole, state.desired(name), "a change of the desired state of {name} was missed");
+        }
         Some(delta)
     }
 
     /// Same as [`Self::next_delta`], for a daemon that takes only whole states.
     pub fn next_whole(&mut self, state: &State, name: &NodeName) -> Option<DesiredNode> {
-        let rest = self.next_delta(state, name)?.state;
-        let volumes = self.entries(name).cloned().chain(state.saved_entries(name)).collect();
-        Some(DesiredNode { volumes, ..rest })
+        let delta = self.next_delta(state, name)?;
+        if delta.unchanged.is_empty() { Some(delta.state) } else { state.desired(name) }
     }
 
     /// Forgets what a node was sent, so that its next state is whole.
@@ -89,7 +108,8 @@ impl SentStates {
                 Change::Cluster => self.nodes.values_mut().for_each(|sent| sent.is_tracked = false),
                 Change::Node(name) | Change::NodeRemoved(name) => self.note_addresses(state, name),
                 Change::Volume(id) | Change::VolumeRemoved(id, _) => {
-                    let snapshots = state.data.snapshots_of(*id).map(|snapshot| snapshot.id);
+                    let affects_snapshots = self.limited.remove(id) || has_bandwidth(state, *id);
+                    let snapshots = state.data.snapshot_ids_of(*id).filter(|_| affects_snapshots);
                     let restored_from = state.volumes().get(id).and_then(|volume| volume.restored_from);
                     self.mark_stale(state, snapshots.chain(restored_from).chain([*id]));
                 }
@@ -129,17 +149,13 @@ impl SentStates {
             let Some(sent) = self.nodes.get(*name) else { return false };
             let differs = |section: Section| {
                 let at = sent.entries.binary_search_by_key(&(section, id), |(key, _)| *key).ok();
-                at.map(|at| &*sent.entries[at].1) != build(state, section, id, name).as_ref()
+                at.map(|at| sent.entries[at].1) != build(state, section, id, name).as_ref().map(Digest::of)
             };
             sent.is_tracked
                 && !sent.stale.contains(&id)
                 && (differs(Section::Volumes) || differs(Section::Snapshots))
         };
         concerned(&self.holders, state, id).filter(is_missed).cloned().collect()
-    }
-
-    fn entries(&self, name: &NodeName) -> impl Iterator<Item = &DesiredVolume> {
-        self.nodes.get(name).into_iter().flat_map(|sent| &sent.entries).map(|(_, entry)| &**entry)
     }
 
     fn note_addresses(&mut self, state: &State, name: &NodeName) {
@@ -163,7 +179,10 @@ impl SentStates {
 
     /// Rebuilds a node's stale entries. Returns those that differ, and the runs of the others.
     fn rebuild(&mut self, state: &State, name: &NodeName) -> (Vec<DesiredVolume>, Vec<Run>) {
-        self.note_addresses(state, name);
+        if self.nodes.is_empty() {
+            self.addresses =
+                state.nodes().iter().map(|(name, node)| (name.clone(), addresses(node))).collect();
+        }
         let sent = self.nodes.entry(name.clone()).or_default();
         let mut stale = std::mem::take(&mut sent.stale);
         if !std::mem::replace(&mut sent.is_tracked, true) {
@@ -177,11 +196,16 @@ impl SentStates {
             let entry = build(state, section, id, name);
             if let Some(entry) = &entry {
                 mark!("desired-entry-built");
-                self.sources.extend(state.data.snapshots_of(id).map(|snapshot| (snapshot.id, id)));
-                sent.stale.extend(is_volatile(state, entry).then_some(id));
+                let snapshot = (section == Section::Snapshots).then(|| &state.snapshots()[&id]);
+                match snapshot {
+                    Some(it) => self.limited.extend(has_bandwidth(state, it.source).then_some(it.source)),
+                    None => self.sources.extend(state.data.snapshot_ids_of(id).map(|it| (it, id))),
+                }
+                sent.stale.extend(is_volatile(state, entry, snapshot).then_some(id));
             }
+            let digest = entry.as_ref().map(Digest::of);
             let found = sent.entries.binary_search_by_key(&key, |(key, _)| *key);
-            if found.ok().map(|at| &*sent.entries[at].1) == entry.as_ref() {
+            if found.ok().map(|at| sent.entries[at].1) == digest {
                 continue;
             }
             let (Ok(at) | Err(at)) = found;
@@ -192,8 +216,8 @@ impl SentStates {
                 remove_holder(&mut self.holders, id, name);
                 from += 1;
             }
-            if let Some(entry) = entry {
-                sent.entries.insert(at, (key, Box::new(entry.clone())));
+            if let Some((entry, digest)) = entry.zip(digest) {
+                sent.entries.insert(at, (key, digest));
                 self.holders.entry(id).or_default().push(name.clone());
                 changed.push(entry);
                 to += 1;
@@ -217,18 +241,28 @@ fn concerned<'a>(
 
 /// Builds an entry, if the node's desired state has one with this id in this section.
 fn build(state: &State, section: Section, id: VolumeId, name: &NodeName) -> Option<DesiredVolume> {
-    state.data.dataset(id)?.replicas.placements().find(|placement| placement.node == *name)?;
+    let is_here = |set: ReplicaSet<'_>| set.placements().any(|placement| placement.node == *name);
     match section {
-        Section::Volumes => state.volume_entry(state.volumes().get(&id)?, name),
-        Section::Snapshots => state.snapshot_entry(state.snapshots().get(&id)?, name),
+        Section::Volumes => {
+            state.volume_entry(state.volumes().get(&id).filter(|it| is_here(it.replicas()))?, name)
+        }
+        Section::Snapshots => {
+            state.snapshot_entry(state.snapshots().get(&id).filter(|it| is_here(it.replicas()))?, name)
+        }
     }
+}
+
+/// Returns true if a volume has a limit of bandwidth of its own, or from a move. The entries of its snapshots
+/// take nothing else from it.
+fn has_bandwidth(state: &State, id: VolumeId) -> bool {
+    state.policies.running_move(id).is_some()
+        || state.volumes().get(&id).is_some_and(|it| it.spec.replica_policy.rebuild_bandwidth.is_some())
 }
 
 /// Returns true for an entry that stays stale, because records that do not name it may change it. The
 /// bandwidth of a move depends on all snapshots of the volume. A restore holds a snapshot until it ends,
 /// which may be by the removal of its volume.
-fn is_volatile(state: &State, entry: &DesiredVolume) -> bool {
-    let snapshot = state.snapshots().get(&entry.id);
+fn is_volatile(state: &State, entry: &DesiredVolume, snapshot: Option<&Snapshot>) -> bool {
     let may_give_way = snapshot.is_some_and(|it| state.data.is_expendable(it.id) || state.is_of_backup(it));
     let is_held = may_give_way && !entry.expendable && !entry.in_backup;
     is_held || state.policies.running_move(snapshot.map_or(entry.id, |it| it.source)).is_some()
