@@ -85,7 +85,8 @@ pub use nodes::{
     SocketObserved, Tombstone, UnknownReason, space,
 };
 pub use placement::{
-    BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, RebalanceView,
+    BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, PoolIndex,
+    RebalanceView,
 };
 pub use refusal::Refusal;
 pub use refusal_kind::RefusalKind;

@@ -433,6 +433,17 @@ pub enum Refusal {
     /// Incarnation that is not higher than the present one.
     #[error("the cluster is at a later incarnation already")]
     StaleIncarnation,
+    /// A node's limit of replicas.
+    #[error(
+        "node {node} holds its maximum of {limit} replicas of volumes and snapshots: delete snapshots, or \
+         move volumes to other nodes"
+    )]
+    NodeFull {
+        /// The node.
+        node: NodeName,
+        /// The maximum.
+        limit: u64,
+    },
     /// A limit of the cluster.
     #[error("the cluster holds its maximum of {limit} {what}")]
     LimitReached {
@@ -481,6 +492,7 @@ impl Refusal {
             Refusal::NoFit(_)
             | Refusal::PoolTooSmall { .. }
             | Refusal::PoolNearFull { .. }
+            | Refusal::NodeFull { .. }
             | Refusal::LimitReached { .. } => RefusalKind::Exhausted,
             Refusal::NotBootstrapped
             | Refusal::FeatureLevel { .. }

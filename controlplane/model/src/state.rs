@@ -131,6 +131,9 @@ impl State {
     pub const MAX_SNAPSHOTS: usize = 262_144;
     /// Maximum number of snapshots below [`FeatureLevel::MORE_SNAPSHOTS`].
     pub(crate) const MAX_SNAPSHOTS_AT_LEVEL_20: usize = 65_536;
+    /// Maximum number of replicas of volumes and snapshots on one node. Only the leader checks it, before it
+    /// proposes: entries of earlier releases may exceed it.
+    pub const MAX_REPLICAS_ON_NODE: usize = 65_536;
     /// Maximum number of members ever listed at once.
     pub const MAX_MEMBERS: usize = 16;
 

@@ -12,10 +12,14 @@ use std::time::Duration;
 /// Steps of the world in one second.
 const SECOND: u32 = 100;
 /// Counts that may grow by a fifth at most.
-const BOUNDED: [&str; 5] =
-    ["commands", "entries-sent", "desired-entry-built", "report-entry-compared", "dataset-reviewed"];
-/// Counts that grow: the placement of a volume looks at every pool once.
-const GROWING: [&str; 1] = ["pool-considered"];
+const BOUNDED: [&str; 6] = [
+    "commands",
+    "entries-sent",
+    "desired-entry-built",
+    "report-entry-compared",
+    "dataset-reviewed",
+    "pool-considered",
+];
 
 type Counts = BTreeMap<&'static str, u64>;
 
@@ -86,11 +90,10 @@ fn compare(mut small: Rig, mut large: Rig) {
             few["commands"] > 0 && few["desired-entry-built"] + few["report-entry-compared"] > 0,
             "{change}"
         );
-        assert!(many["pool-considered"] <= large.nodes + 1, "{change}: {many:?}");
-        for name in BOUNDED.into_iter().chain(GROWING) {
+        for name in BOUNDED {
             let row = format!("{change:10}{name:24}{:6}{:6}", few[name], many[name]);
             println!("{row}");
-            if BOUNDED.contains(&name) && many[name] * 5 > few[name] * 6 {
+            if many[name] * 5 > few[name] * 6 {
                 excess.push(row);
             }
         }
@@ -187,7 +190,7 @@ impl Rig {
             self.ask(mutation);
         }
         self.play(steps);
-        let mut counts: Counts = BOUNDED.into_iter().chain(GROWING).map(|name| (name, 0)).collect();
+        let mut counts: Counts = BOUNDED.into_iter().map(|name| (name, 0)).collect();
         counts.extend(take_marks());
         counts.insert("commands", self.state().revision().0 - before.0);
         counts.insert("entries-sent", self.entries_sent);

@@ -206,6 +206,7 @@ impl State {
             service: Service { block_size: self.block_size_of(volume), ..service(volume) },
             size: &|_| load.data,
             displaces_bases: false,
+            replicas: 1 + self.data.snapshot_ids_of(volume.id).count(),
         };
         let is_destination = |_: &NodeName, pool: &PoolName| *pool == to.pool;
         if request.place_on(self.pools(), self.nodes.get(&to.node), is_destination).is_err()

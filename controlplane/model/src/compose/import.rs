@@ -66,6 +66,7 @@ fn place_import(
             service,
             size: &|_| CopySize { least: data, most: data, shares: false },
             displaces_bases: false,
+            replicas: 1,
         };
         search.place(state.pools(), |node, pool| {
             base.is_none_or(|base| {

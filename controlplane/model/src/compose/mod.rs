@@ -2,23 +2,22 @@
 
 mod import;
 mod revert;
+mod search;
 
 use crate::command::{Body, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel};
 use crate::data::{
     Attachment, AttachmentChange, LinkKey, ReplicaRefusal, Snapshot, Volume, VolumeIdentity, VolumeSpec,
 };
-use crate::ids::{
-    Bytes, MemberId, NodeName, ObjectUid, PoolName, SnapshotName, Timestamp, VolumeId, VolumeName,
-};
+use crate::ids::{Bytes, MemberId, NodeName, ObjectUid, SnapshotName, Timestamp, VolumeId, VolumeName};
 use crate::mutation::Mutation;
 use crate::nodes::{CommittedSpace, Demand, NoFit, Placement, Selector};
-use crate::placement::{self, Arrivals, CopySize, Fit, Request, Service, Spread};
+use crate::placement::{CopySize, PoolIndex, Request, Service, Spread};
 use crate::refusal::Refusal;
 use crate::state::{Member, State};
 use basalt_clock::Random;
 use basalt_desired::{Login, LoginKey, Proof, ReplicaRole};
 use basalt_ids::ReplicaId;
-use std::cell::OnceCell;
+use search::Search;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,6 +36,37 @@ impl From<Body> for Composed {
     }
 }
 
+/// Everything that decides where a new volume goes.
+#[derive(Clone, Copy)]
+pub(crate) struct Site<'a> {
+    state: &'a State,
+    /// Space of the commands that are proposed and not applied yet.
+    reserved: &'a BTreeMap<Placement, CommittedSpace>,
+    index: Option<&'a PoolIndex>,
+}
+
+impl Site<'_> {
+    /// Reserves a slot for a further replica in each pool, or refuses it on a node that has none left.
+    fn reserve_slots<'p>(
+        self,
+        pools: impl Iterator<Item = &'p Placement>,
+    ) -> Result<Vec<(Placement, CommittedSpace)>, Refusal> {
+        let reserve = |pool: &Placement| match self.state.pools().has_slots(&pool.node, 1, self.reserved) {
+            true => Ok((pool.clone(), CommittedSpace { replicas: 1, ..CommittedSpace::default() })),
+            false => {
+                Err(Refusal::NodeFull { node: pool.node.clone(), limit: State::MAX_REPLICAS_ON_NODE as u64 })
+            }
+        };
+        pools.map(reserve).collect()
+    }
+
+    /// Reserves the slots of a volume or snapshot that returns from the trash.
+    fn reserve_return(self, id: Option<VolumeId>) -> Result<Vec<(Placement, CommittedSpace)>, Refusal> {
+        let entry = id.and_then(|id| self.state.trash().entries().get(&id));
+        self.reserve_slots(entry.into_iter().flat_map(|entry| entry.data.get().replicas.placements()))
+    }
+}
+
 impl State {
     /// Decides everything that a mutation leaves open. `me` is the member that composes, which may not be
     /// listed yet; `reserved` is the space of commands that are proposed and not applied yet.
@@ -51,6 +81,19 @@ impl State {
         random: &mut dyn Random,
         mutation: &Mutation,
     ) -> Result<Composed, Refusal> {
+        self.compose_indexed(me, reserved, None, random, mutation)
+    }
+
+    /// Same as [`Self::compose`]. With an index, a new volume is placed from a shortlist of the pools.
+    pub fn compose_indexed(
+        &self,
+        me: &Member,
+        reserved: &BTreeMap<Placement, CommittedSpace>,
+        index: Option<&PoolIndex>,
+        random: &mut dyn Random,
+        mutation: &Mutation,
+    ) -> Result<Composed, Refusal> {
+        let site = Site { state: self, reserved, index };
         let body = match mutation.clone() {
             Mutation::PutNode { name, uid, spec } => Body::PutNode { name, uid, spec },
             Mutation::DeleteNode { name, uid } => Body::DeleteNode { name, uid },
@@ -59,7 +102,7 @@ impl State {
             Mutation::AbandonNode { name } => Body::AbandonNode { name },
             Mutation::AbandonPool { node, pool } => Body::AbandonPool { node, pool },
             Mutation::CreateVolume { name, uid, adopt, spec } => {
-                return create_volume(self, reserved, random, name, uid, adopt, spec);
+                return create_volume(site, random, name, uid, adopt, spec);
             }
             Mutation::RevertVolume { name, uid, request } => {
                 return revert::compose(self, reserved, random, name, uid, request);
@@ -75,9 +118,7 @@ impl State {
             Mutation::DeleteVolume { name, uid, retention } => Body::DeleteVolume { name, uid, retention },
             Mutation::ReleaseVolume { name, uid } => Body::ReleaseVolume { name, uid },
             Mutation::CreateSnapshot { name, uid, volume, adopt } => {
-                let id = adopt.unwrap_or_else(|| new_id(random));
-                let (identity, adopt) = (VolumeIdentity::of(id), adopt.is_some());
-                Body::CreateSnapshot(CreateSnapshot { name, uid, id, adopt, volume, identity })
+                return create_snapshot(site, random, name, uid, volume, adopt);
             }
             Mutation::ImportSnapshot { name, uid, request } => {
                 return import::compose(self, reserved, random, name, uid, request);
@@ -230,9 +271,29 @@ fn new_member(
     }
 }
 
+fn create_snapshot(
+    site: Site<'_>,
+    random: &mut dyn Random,
+    name: SnapshotName,
+    uid: Option<ObjectUid>,
+    volume: VolumeName,
+    adopt: Option<VolumeId>,
+) -> Result<Composed, Refusal> {
+    let reserved = match site.state.volume_named(&volume) {
+        // `apply` decides whether this is the same request.
+        _ if site.state.snapshot_named(&name).is_some() => Vec::new(),
+        Some(source) if adopt.is_none() => site.reserve_slots(source.placements())?,
+        _ => site.reserve_return(adopt)?,
+    };
+    let id = adopt.unwrap_or_else(|| new_id(random));
+    let (identity, adopt) = (VolumeIdentity::of(id), adopt.is_some());
+    let body = Body::CreateSnapshot(CreateSnapshot { name, uid, id, adopt, volume, identity });
+    site.state.level.allows(body.level())?;
+    Ok(Composed { body, reserved })
+}
+
 pub(crate) fn create_volume(
-    state: &State,
-    reserved: &BTreeMap<Placement, CommittedSpace>,
+    site @ Site { state, .. }: Site<'_>,
     random: &mut dyn Random,
     name: VolumeName,
     uid: Option<ObjectUid>,
@@ -265,26 +326,17 @@ pub(crate) fn create_volume(
             restored_from,
             mirror: None,
         };
-        return Ok(Body::CreateVolume(create).into());
+        return Ok(Composed { body: Body::CreateVolume(create), reserved: site.reserve_return(adopt)? });
     }
     if let Some(id) = adopt {
         return Err(Refusal::NothingToAdopt { id });
     }
     let source = spec.source.as_ref().map(|name| source_of(state, name)).transpose()?;
     let demand = Demand::of(&spec, size);
-    let search = Search {
-        state,
-        reserved,
-        arrivals: state.pools().arrivals(),
-        fits: OnceCell::new(),
-        spec: &spec,
-        is_default,
-        demand,
-        source,
-    };
+    let mut search = Search::new(site, &spec, is_default, demand, source);
     let placements = search.all(preferred.as_ref(), random)?;
     let reserved =
-        placements.iter().map(|pool| (pool.clone(), state.pools().claim_of(pool, search.demand))).collect();
+        placements.iter().map(|pool| (pool.clone(), state.pools().claim_of(pool, demand))).collect();
     let (placement, standbys) = (placements[0].clone(), placements[1..].to_vec());
     // Only a mirror serves another block size than that of the pool.
     let copies = source.and_then(|snapshot| snapshot.replication.as_ref());
@@ -297,7 +349,7 @@ pub(crate) fn create_volume(
     let mirror = (spec.replicas > 1 || other_blocks).then(|| {
         let is_free =
             source.is_none() && placements.iter().all(|pool| state.nodes.block_size(pool).is_some());
-        let block_size = is_free.then(|| placement::smallest_block(&state.nodes, &spec.selector)).flatten();
+        let block_size = is_free.then(|| search.smallest_block()).flatten();
         CreateMirror { key: new_key(random), standbys, block_size: block_size.or(imported) }
     });
     let (identity, restored_from) = (VolumeIdentity::of(id), source.map(|snapshot| snapshot.id));
@@ -326,121 +378,6 @@ fn source_of<'a>(state: &'a State, name: &SnapshotName) -> Result<&'a Snapshot, 
         Ok(snapshot)
     } else {
         Err(Refusal::SnapshotNotReady { snapshot: name.clone() })
-    }
-}
-
-/// Search for the pools of a new volume.
-struct Search<'a> {
-    state: &'a State,
-    reserved: &'a BTreeMap<Placement, CommittedSpace>,
-    arrivals: Arrivals,
-    /// Pools that fit a replica which is not bound to a node. They are judged once for all replicas.
-    fits: OnceCell<Vec<Fit>>,
-    spec: &'a VolumeSpec,
-    /// True if the request has stated no count.
-    is_default: bool,
-    demand: Demand,
-    source: Option<&'a Snapshot>,
-}
-
-impl Search<'_> {
-    /// Pools of the first replicas, at least one, the target's first. A restored volume begins on the holders
-    /// of its snapshot, and gets further replicas by rebuilds. So does a volume with the default count while
-    /// a node is away, or else each reboot in a cluster of three would stop all creations.
-    fn all(&self, preferred: Option<&NodeName>, random: &mut dyn Random) -> Result<Vec<Placement>, Refusal> {
-        let asked = &self.spec.selector;
-        let preferred = preferred.filter(|node| self.service().is_offered_by(&self.state.nodes, node));
-        let pinned = asked.node.as_ref().or(preferred);
-        if let Some(snapshot) = self.source {
-            let named = |held: &Placement| {
-                asked.node.iter().all(|node| *node == held.node)
-                    && asked.pool.iter().all(|pool| *pool == held.pool)
-            };
-            if !snapshot.placements().any(named) {
-                let Placement { node, pool } = snapshot.placement.clone();
-                return Err(Refusal::SnapshotElsewhere { snapshot: snapshot.name.clone(), node, pool });
-            }
-            // An import was placed for this volume, and holds its space.
-            if !snapshot.reserved_for(self.demand).is_zero()
-                && self.state.nodes.is_live(&snapshot.placement.node)
-            {
-                return Ok(vec![snapshot.placement.clone()]);
-            }
-        }
-        let first = self.next(pinned, &[]).or_else(|_| self.next(asked.node.as_ref(), &[]));
-        let mut chosen = vec![first.map_err(Refusal::NoFit)?];
-        for found in 1..self.spec.replicas {
-            match self.next(None, &chosen) {
-                Ok(placement) => chosen.push(placement),
-                Err(_) if self.source.is_some() => break,
-                Err(_) if self.is_default && self.state.nodes.has_absent_node(asked, &chosen) => break,
-                Err(no_fit) => {
-                    return Err(
-                        ReplicaRefusal::TooFewNodes { wanted: self.spec.replicas, found, no_fit }.into()
-                    );
-                }
-            }
-        }
-        if chosen.len() > 1 {
-            // The random part spreads volumes that are proposed together.
-            chosen.sort_by_cached_key(|Placement { node, .. }| {
-                let is_closed = !self.service().is_offered_by(&self.state.nodes, node);
-                let targets =
-                    (placement::target_load(self.state.pools(), node), self.state.data.targets_on(node));
-                (Some(node) != pinned, is_closed, targets, random.next_u64())
-            });
-        }
-        Ok(chosen)
-    }
-
-    fn service(&self) -> Service {
-        Service {
-            block_size: None,
-            size: self.demand.size,
-            iscsi: self.spec.iscsi,
-            is_single: self.spec.replicas == 1,
-        }
-    }
-
-    fn next(&self, node: Option<&NodeName>, chosen: &[Placement]) -> Result<Placement, NoFit> {
-        let selector = Selector { node: node.cloned(), ..self.spec.selector.clone() };
-        let spread = Spread::of(&self.state.nodes, self.spec.replica_policy.spread_label.as_deref(), chosen);
-        let has_source = |node: &NodeName, pool: &PoolName| {
-            self.source.is_none_or(|snapshot| {
-                snapshot.replicas().is_held_in(&Placement { node: node.clone(), pool: pool.clone() })
-            })
-        };
-        let is_free = |node: &NodeName| chosen.iter().all(|other| other.node != *node);
-        let open = |node: &NodeName, pool: &PoolName| is_free(node) && has_source(node, pool);
-        let request = Request {
-            selector: &selector,
-            demand: self.demand,
-            claimed: &|_| Bytes(0),
-            reserved: self.reserved,
-            arrivals: &self.arrivals,
-            spread: &spread,
-            service: self.service(),
-            size: &|_| CopySize::default(),
-            displaces_bases: true,
-        };
-        let (pools, nodes) = (self.state.pools(), &self.state.nodes);
-        let found = match node {
-            Some(node) => request.place_on(pools, nodes.get(node), open).ok(),
-            None => {
-                let fits = self.fits.get_or_init(|| request.fits(pools, nodes.all().values(), has_source).0);
-                spread.choose(pools, fits.iter().filter(|fit| is_free(&fit.placement.node)))
-            }
-        };
-        if let Some(placement) = found {
-            return Ok(placement);
-        }
-        // A refusal counts the reasons of all pools.
-        request.place(pools, open).map_err(|mut no_fit| {
-            if self.source.is_some() {
-                no_fit.not_selected += std::mem::take(&mut no_fit.occupied);
-            }
-            no_fit
-        })
     }
 }
 
@@ -498,6 +435,7 @@ pub fn place(
         service,
         size: &|_| CopySize::default(),
         displaces_bases: false,
+        replicas: 1,
     };
     request.place(state.pools(), |_, _| true)
 }

@@ -1,7 +1,7 @@
 //! Composition of a revert (docs/internals/revert.md).
 
 use crate::command::{Body, RevertVolume};
-use crate::compose::{Composed, create_volume};
+use crate::compose::{Composed, Site, create_volume};
 use crate::data::{RevertAction, RevertRequest, VolumeSpec};
 use crate::ids::{ObjectUid, VolumeName};
 use crate::nodes::{CommittedSpace, Placement, Selector};
@@ -36,7 +36,14 @@ pub(super) fn compose(
         }
     }
     let adopt = kept.map(|kept| kept.id);
-    let composed = create_volume(state, reserved, random, volume.former_name(), None, adopt, spec)?;
+    let composed = create_volume(
+        Site { state, reserved, index: None },
+        random,
+        volume.former_name(),
+        None,
+        adopt,
+        spec,
+    )?;
     let Body::CreateVolume(incoming) = composed.body else { unreachable!("a creation was composed") };
     revert.incoming = Some(Box::new(incoming));
     Ok(Composed { body: Body::RevertVolume(revert), reserved: composed.reserved })

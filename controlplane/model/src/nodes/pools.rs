@@ -70,6 +70,9 @@ pub struct NoFit {
     /// Pools with a write-back cache and without consent to single replicas.
     #[serde(skip)]
     pub write_back: u32,
+    /// Pools on nodes that hold the most replicas that a node may.
+    #[serde(skip)]
+    pub node_full: u32,
     /// Pools that are too full for thin volumes.
     pub near_full: u32,
     /// Pools that the data of a thin replica would fill beyond the limit of rebuilds.
@@ -153,6 +156,7 @@ impl fmt::Display for NoFit {
                 self.write_back,
                 "with a write-back cache (raise spec.replicas, or set cache.allowSingleReplicas)",
             ),
+            (self.node_full, "on nodes at their limit of replicas and snapshot copies"),
             (self.near_full, "too full for thin volumes"),
             (self.would_fill, "without room for the data that it holds"),
             (self.too_small, "with too little free space"),

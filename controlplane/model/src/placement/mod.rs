@@ -2,18 +2,21 @@
 
 mod balance;
 mod copy_size;
+mod index;
 
 pub(crate) use balance::{Balance, Policies, Rebalance};
 pub use balance::{
     BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, RebalanceView,
 };
 pub(crate) use copy_size::{Arrivals, CopySize};
+pub use index::PoolIndex;
 
 use crate::data::{Data, Volume, VolumeSpec};
 use crate::ids::{Bytes, NodeName, PoolName};
 use crate::nodes::{
     CommittedSpace, Demand, NoFit, Node, Nodes, Placement, PoolObserved, PoolSpec, Room, Selector, space,
 };
+use crate::state::State;
 use basalt_desired::PoolHealth;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,6 +74,11 @@ impl<'a> Spread<'a> {
             .map(|(_, fit)| fit.placement.clone())
     }
 
+    /// Returns true if a replica in this pool is spread as well as in any pool of the index.
+    pub(crate) fn is_best_zone(&self, nodes: &Nodes, placement: &Placement, index: &PoolIndex) -> bool {
+        self.is_new(nodes, placement) || index.zones().all(|zone| self.taken.contains(&zone))
+    }
+
     /// Returns the number of new pairs of peers that a replica on `node` would make, of nodes that both have
     /// [`PEERS_WANTED`]. A node with fewer is open to all, or else a new node would get no replicas.
     fn surplus_peers(&self, data: &Data, node: &NodeName) -> usize {
@@ -114,6 +122,8 @@ pub(crate) struct Request<'a> {
     pub(crate) size: &'a dyn Fn(&Placement) -> CopySize,
     /// True if idle bases of backups give way to the replica.
     pub(crate) displaces_bases: bool,
+    /// Number of replicas that the node gets: this one, and those of the snapshots that follow it.
+    pub(crate) replicas: usize,
 }
 
 /// Rank of a pool that fits. Earlier fields weigh more.
@@ -138,6 +148,13 @@ pub(crate) struct Fit {
     free: Bytes,
     /// Number of its replicas. For a single replica, which is its own target, the node's targets are added.
     load: u64,
+}
+
+impl Fit {
+    /// Returns true if only its zone could put another pool's rank above this one's, for a blank volume.
+    pub(crate) fn is_flawless(&self) -> bool {
+        self.rank.offers_service && self.rank.is_trusted && self.rank.keeps_bases && self.rank.stays_roomy
+    }
 }
 
 impl Request<'_> {
@@ -192,6 +209,9 @@ impl Request<'_> {
                         refused.small_blocks += 1
                     }
                     Some(seen) if self.service.size > seen.volume_size_max() => refused.small_units += 1,
+                    Some(_) if !pools.has_slots(&node.name, self.replicas, self.reserved) => {
+                        refused.node_full += 1
+                    }
                     Some(seen) => {
                         let placement = Placement { node: node.name.clone(), pool: pool.clone() };
                         fits.extend(self.judge(pools, &placement, spec, seen, &mut refused));
@@ -294,11 +314,33 @@ impl<'a> Pools<'a> {
         Self { nodes, data, has_origins }
     }
 
+    /// Returns the peers of a node that has [`PEERS_WANTED`], and at most twice as many. A node with fewer
+    /// prefers none.
+    pub(crate) fn preferred_peers(&self, node: &NodeName) -> impl Iterator<Item = &'a NodeName> + use<'a> {
+        let peers = self.data.peers_of(node).filter(|peers| peers.len() >= PEERS_WANTED);
+        peers.into_iter().flat_map(BTreeMap::keys).take(2 * PEERS_WANTED)
+    }
+
     /// The room of a pool, from its node's last report; `None` for an unknown pool.
     pub(crate) fn room(&self, placement: &Placement) -> Option<Room> {
         let node = self.nodes.get(&placement.node)?;
         let spec = node.spec.pools.get(&placement.pool)?;
         Some(Room::new(node.pool(&placement.pool)?, spec.over_provisioning, self.data.claim(placement)))
+    }
+
+    /// Returns true if a node stays within [`State::MAX_REPLICAS_ON_NODE`] with `more` replicas, beside those
+    /// of commands that are not applied yet.
+    pub(crate) fn has_slots(
+        &self,
+        node: &NodeName,
+        more: usize,
+        reserved: &BTreeMap<Placement, CommittedSpace>,
+    ) -> bool {
+        let pools = self.nodes.get(node).into_iter().flat_map(|node| node.spec.pools.keys());
+        let claims =
+            pools.filter_map(|pool| reserved.get(&Placement { node: node.clone(), pool: pool.clone() }));
+        let coming: u64 = claims.map(|claim| claim.replicas).sum();
+        (self.data.count_on(node) + more) as u64 + coming <= State::MAX_REPLICAS_ON_NODE as u64
     }
 
     /// Claim that a new replica would have on a pool.

@@ -73,7 +73,7 @@ use crate::compose::{new_id, new_key};
 use crate::data::{Links, Replication};
 use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
 use crate::nodes::{CommittedSpace, Placement, PoolSpec};
-use crate::placement::{Arrivals, Service};
+use crate::placement::{Arrivals, PoolIndex, Service};
 use crate::state::{Change, State};
 use basalt_clock::Random;
 use origins::PlannedCopies;
@@ -112,6 +112,7 @@ pub struct Scheduler {
     lasting_pools: BTreeMap<NodeName, Vec<(PoolName, PoolSpec)>>,
     survey: survey::Survey,
     rekeys: rekey::Rekeys,
+    pools: PoolIndex,
 }
 
 /// State of one volume or snapshot that is carried from one review to the next.
@@ -170,6 +171,7 @@ impl Scheduler {
             scheduler.queue_unlisted(state, node);
             scheduler.outages.note(state, node);
             scheduler.nodes.note(state, node);
+            scheduler.pools.note(state, node);
         }
         scheduler
     }
@@ -186,6 +188,7 @@ impl Scheduler {
                     if self.nodes.note(state, node) {
                         self.reviews.push_routine(state.ids_on(node));
                     }
+                    self.pools.note(state, node);
                     self.queue_unlisted(state, node);
                     self.note_pools(state, node);
                     self.outages.note(state, node);
@@ -201,15 +204,15 @@ impl Scheduler {
                 Change::NodeRemoved(node) => {
                     self.responsive.remove(node);
                     self.lasting_pools.remove(node);
+                    self.pools.note(state, node);
                     self.nodes.note(state, node);
                     self.outages.note(state, node);
                 }
+                Change::Desired(node) | Change::Cordon(node) => self.pools.note(state, node),
                 Change::Member(_)
                 | Change::MemberRemoved(_)
-                | Change::Desired(_)
                 | Change::Trash(_)
                 | Change::Key(_)
-                | Change::Cordon(_)
                 | Change::Balance => {}
             }
         }

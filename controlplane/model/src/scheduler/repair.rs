@@ -303,6 +303,7 @@ impl Review<'_> {
             service: self.service,
             size: &|pool| size_in(size, origin, planned_copies, pool),
             displaces_bases: false,
+            replicas: 1 + state.data.snapshot_ids_of(id).count(),
         };
         request.place(state.pools(), |node, pool| !state.has_copy(node, id) && open(node, pool))
     }

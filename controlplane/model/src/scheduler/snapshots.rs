@@ -82,7 +82,10 @@ impl Review<'_> {
             return self.place(&goal, &retained, None);
         }
         let Some(Placement { node, pool }) = lacking.first() else { return self.report_misplaced(None) };
-        if let Some(placement) = lacking.iter().find(|placement| self.state.may_add(self.id, placement)) {
+        let takes_copy = |at: &Placement| {
+            state.may_add(self.id, at) && state.pools().has_slots(&at.node, 1, &self.batch.reserved)
+        };
+        if let Some(placement) = lacking.iter().find(|placement| takes_copy(placement)) {
             self.add((*placement).clone(), snapshot.demand());
         } else if awaited.is_some() {
             self.report_misplaced(awaited);

@@ -90,3 +90,66 @@ fn even_fills_go_before_even_numbers() {
     let plan = played.state.plan_rebalance(PlanOptions { unreplicated: true, ..PlanOptions::default() });
     assert_eq!(Vec::from_iter(plan.pools.iter().map(|fill| fill.after.0 >> 20)), [280, 360]);
 }
+
+/// Leaves a node room for this many further replicas.
+fn leave_slots(played: &mut Played, n: u8, slots: usize) {
+    let replicas = (State::MAX_REPLICAS_ON_NODE - played.state.count_on(&node(n)) - slots) as u64;
+    let claim = CommittedSpace { replicas, ..CommittedSpace::default() };
+    played.reserved.insert(Placement { node: node(n), pool: pool() }, claim);
+}
+
+#[test]
+fn a_node_gets_no_replica_beyond_its_limit() {
+    let take =
+        |n| Mutation::CreateSnapshot { name: snapshot_name(n), uid: uid(1), volume: name(0), adopt: None };
+    let mut played = Played::of(3);
+    played.create(0, small(3)).unwrap();
+    leave_slots(&mut played, 1, 1);
+    played.ask(take(0)).unwrap();
+    let full = Err(Refusal::NodeFull { node: node(1), limit: 65_536 });
+    assert_eq!((played.ask(take(0)), played.ask(take(1))), (Ok(()), full.clone()));
+
+    let refusal = played.create(1, small(3)).unwrap_err().to_string();
+    assert!(refusal.contains("2 on nodes that hold a copy of it, 1 on nodes at their limit"), "{refusal}");
+    played.create(1, small(2)).unwrap();
+    assert_eq!(played.state.count_on(&node(1)), 2);
+
+    let adopt = played.state.snapshot_named(&snapshot_name(0)).map(|snapshot| snapshot.id);
+    played.ask(Mutation::DeleteSnapshot { name: snapshot_name(0), uid: uid(1) }).unwrap();
+    leave_slots(&mut played, 1, 0);
+    let back = Mutation::CreateSnapshot { name: snapshot_name(0), uid: uid(1), volume: name(0), adopt };
+    assert_eq!(played.ask(back), full);
+}
+
+/// Places volumes of three replicas on 150 nodes in three zones. Returns the gap between the most and the
+/// fewest replicas of a node, and the sum of the nodes' peers.
+fn placed(has_index: bool) -> (usize, usize) {
+    let mut played = Played::new(0);
+    played.has_index = has_index;
+    for n in 0..150 {
+        let mut spec = node_spec(false);
+        let labels = &mut spec.pools.get_mut(&pool()).unwrap().labels;
+        labels.insert(ReplicaPolicy::ZONE_LABEL.into(), (n % 3).to_string());
+        played.apply(Body::PutNode { name: node(n), uid: None, spec }).unwrap();
+        played.reconnect(n);
+    }
+    played.pass(0);
+    for n in 0..3_000 {
+        let name = VolumeName::new(format!("v{n}")).unwrap();
+        played.propose(Mutation::CreateVolume { name, uid: None, adopt: None, spec: small(3) }).unwrap();
+    }
+    let mut pairs = BTreeSet::new();
+    for volume in played.state.volumes().values() {
+        let nodes = Vec::from_iter(volume.placements().map(|at| number(&at.node)));
+        assert_eq!(BTreeSet::from_iter(nodes.iter().map(|n| n % 3)).len(), 3);
+        pairs.extend(nodes.iter().flat_map(|a| nodes.iter().filter(move |b| a != *b).map(move |b| (*a, *b))));
+    }
+    let loads = || (0..150).map(|n| played.state.count_on(&node(n)));
+    (loads().max().unwrap() - loads().min().unwrap(), pairs.len())
+}
+
+#[test]
+fn a_shortlist_places_as_evenly_as_a_search_of_all_pools_and_makes_as_few_peers() {
+    let ((gap, peers), (full_gap, full_peers)) = (placed(true), placed(false));
+    assert!(gap <= full_gap + 1 && peers * 10 <= full_peers * 11, "{gap}, {peers}; {full_gap}, {full_peers}");
+}

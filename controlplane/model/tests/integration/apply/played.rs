@@ -41,6 +41,10 @@ pub(super) struct Played {
     pub(super) blocks: &'static [u32],
     /// Sets in the member records.
     records: BTreeMap<(VolumeId, ReplicaId), (SetVersion, BTreeSet<ReplicaId>)>,
+    /// False if each new volume is placed by a search of all pools.
+    pub(super) has_index: bool,
+    /// Space of commands that are in flight for ever.
+    pub(super) reserved: BTreeMap<Placement, CommittedSpace>,
     scheduler: Scheduler,
     now: Duration,
     random: SeededRandom,
@@ -82,6 +86,8 @@ impl Played {
             pool_quirk: Box::new(|_, _, _| {}),
             blocks: &[],
             records: BTreeMap::new(),
+            has_index: true,
+            reserved: BTreeMap::new(),
             scheduler: Scheduler::default(),
             now: Duration::ZERO,
             random: SeededRandom::new(1),
@@ -143,7 +149,8 @@ impl Played {
         {
             spec.settings.checksums = spec.settings.checksums.or(Some(false));
         }
-        let composed = self.state.compose(&leader(), &BTreeMap::new(), &mut self.random, &mutation)?;
+        let (pools, random) = (Some(self.scheduler.pools()).filter(|_| self.has_index), &mut self.random);
+        let composed = self.state.compose_indexed(&leader(), &self.reserved, pools, random, &mutation)?;
         self.apply(composed.body).map(drop)
     }
 

@@ -1,0 +1,170 @@
+//! The search for the pools of a new volume.
+
+use super::Site;
+use crate::data::{ReplicaRefusal, Snapshot, VolumeSpec};
+use crate::ids::{Bytes, NodeName, PoolName};
+use crate::nodes::{CommittedSpace, Demand, NoFit, Placement, Selector};
+use crate::placement::{self, Arrivals, CopySize, Fit, PoolIndex, Request, Service, Spread};
+use crate::refusal::Refusal;
+use crate::state::State;
+use basalt_clock::Random;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Search for the pools of a new volume.
+pub(super) struct Search<'a> {
+    state: &'a State,
+    reserved: &'a BTreeMap<Placement, CommittedSpace>,
+    /// The leader's index, if its shortlist serves this volume.
+    index: Option<&'a PoolIndex>,
+    arrivals: Arrivals,
+    /// Nodes of the shortlist that were judged, and their flawless pools.
+    shortlist: (BTreeSet<&'a NodeName>, Vec<Fit>),
+    /// Verdict on all pools for a replica which is not bound to a node. It holds for all replicas.
+    fits: Option<(Vec<Fit>, NoFit)>,
+    spec: &'a VolumeSpec,
+    /// True if the request has stated no count.
+    is_default: bool,
+    demand: Demand,
+    source: Option<&'a Snapshot>,
+}
+
+impl<'a> Search<'a> {
+    pub(super) fn new(
+        Site { state, reserved, index }: Site<'a>,
+        spec: &'a VolumeSpec,
+        is_default: bool,
+        demand: Demand,
+        source: Option<&'a Snapshot>,
+    ) -> Self {
+        let label = spec.replica_policy.spread_label.as_deref();
+        let index = index.filter(|index| source.is_none() && index.covers(&spec.selector, label));
+        let (arrivals, shortlist) = (state.pools().arrivals(), Default::default());
+        Self { state, reserved, index, arrivals, shortlist, fits: None, spec, is_default, demand, source }
+    }
+
+    /// Smallest block size among the pools that a later replica may go to.
+    pub(super) fn smallest_block(&self) -> Option<u32> {
+        let of_all = || placement::smallest_block(&self.state.nodes, &self.spec.selector);
+        self.index.map_or_else(of_all, PoolIndex::smallest_block)
+    }
+
+    /// Pools of the first replicas, at least one, the target's first. A restored volume begins on the holders
+    /// of its snapshot, and gets further replicas by rebuilds. So does a volume with the default count while
+    /// a node is away, or else each reboot in a cluster of three would stop all creations.
+    pub(super) fn all(
+        &mut self,
+        preferred: Option<&NodeName>,
+        random: &mut dyn Random,
+    ) -> Result<Vec<Placement>, Refusal> {
+        let asked: &'a Selector = &self.spec.selector;
+        let preferred = preferred.filter(|node| self.service().is_offered_by(&self.state.nodes, node));
+        let pinned = asked.node.as_ref().or(preferred);
+        if let Some(snapshot) = self.source {
+            let named = |held: &Placement| {
+                asked.node.iter().all(|node| *node == held.node)
+                    && asked.pool.iter().all(|pool| *pool == held.pool)
+            };
+            if !snapshot.placements().any(named) {
+                let Placement { node, pool } = snapshot.placement.clone();
+                return Err(Refusal::SnapshotElsewhere { snapshot: snapshot.name.clone(), node, pool });
+            }
+            // An import was placed for this volume, and holds its space.
+            if !snapshot.reserved_for(self.demand).is_zero()
+                && self.state.nodes.is_live(&snapshot.placement.node)
+            {
+                return Ok(vec![snapshot.placement.clone()]);
+            }
+        }
+        let first = self.next(pinned, &[]).or_else(|_| self.next(asked.node.as_ref(), &[]));
+        let mut chosen = vec![first.map_err(Refusal::NoFit)?];
+        for found in 1..self.spec.replicas {
+            match self.next(None, &chosen) {
+                Ok(placement) => chosen.push(placement),
+                Err(_) if self.source.is_some() => break,
+                Err(_) if self.is_default && self.state.nodes.has_absent_node(asked, &chosen) => break,
+                Err(no_fit) => {
+                    return Err(
+                        ReplicaRefusal::TooFewNodes { wanted: self.spec.replicas, found, no_fit }.into()
+                    );
+                }
+            }
+        }
+        if chosen.len() > 1 {
+            // The random part spreads volumes that are proposed together.
+            chosen.sort_by_cached_key(|Placement { node, .. }| {
+                let is_closed = !self.service().is_offered_by(&self.state.nodes, node);
+                let targets =
+                    (placement::target_load(self.state.pools(), node), self.state.data.targets_on(node));
+                (Some(node) != pinned, is_closed, targets, random.next_u64())
+            });
+        }
+        Ok(chosen)
+    }
+
+    fn service(&self) -> Service {
+        Service {
+            block_size: None,
+            size: self.demand.size,
+            iscsi: self.spec.iscsi,
+            is_single: self.spec.replicas == 1,
+        }
+    }
+
+    /// Chooses the pool of one more replica, on `node` if one is given.
+    fn next(&mut self, node: Option<&NodeName>, chosen: &[Placement]) -> Result<Placement, NoFit> {
+        let (state, spec, source) = (self.state, self.spec, self.source);
+        let (pools, nodes) = (state.pools(), &state.nodes);
+        let spread = Spread::of(nodes, spec.replica_policy.spread_label.as_deref(), chosen);
+        let has_source = |node: &NodeName, pool: &PoolName| {
+            source.is_none_or(|snapshot| {
+                snapshot.replicas().is_held_in(&Placement { node: node.clone(), pool: pool.clone() })
+            })
+        };
+        let is_free = |fit: &&Fit| chosen.iter().all(|other| other.node != fit.placement.node);
+        let request = Request {
+            selector: &Selector { node: node.cloned(), ..spec.selector.clone() },
+            demand: self.demand,
+            claimed: &|_| Bytes(0),
+            reserved: self.reserved,
+            arrivals: &self.arrivals,
+            spread: &spread,
+            service: self.service(),
+            size: &|_| CopySize::default(),
+            displaces_bases: true,
+            replicas: 1,
+        };
+        if let Some(index) = self.index.filter(|_| node.is_none()) {
+            let (judged, fits) = &mut self.shortlist;
+            let peers = chosen.first().into_iter().flat_map(|first| pools.preferred_peers(&first.node));
+            let new = index.shortlist(self.reserved).into_iter().chain(peers).filter(|it| judged.insert(*it));
+            let (found, _) = request.fits(pools, new.filter_map(|name| nodes.get(name)), has_source);
+            fits.extend(found.into_iter().filter(Fit::is_flawless));
+            let best = spread.choose(pools, fits.iter().filter(is_free));
+            if let Some(placement) = best.filter(|best| spread.is_best_zone(nodes, best, index)) {
+                return Ok(placement);
+            }
+        }
+        let found = if let Some(node) = node {
+            request.place_on(pools, nodes.get(node), has_source).map_err(|mut no_fit| {
+                let others = nodes.all().values().filter(|other| other.name != *node);
+                let count = others.flat_map(|other| &other.spec.pools).map(|_| 1).sum::<u32>();
+                (no_fit.pools, no_fit.not_selected) = (no_fit.pools + count, no_fit.not_selected + count);
+                no_fit
+            })
+        } else {
+            let judge = || request.fits(pools, nodes.all().values(), has_source);
+            let (fits, no_fit) = &*self.fits.get_or_insert_with(judge);
+            // If none is chosen, each pool that fits is on the node of an earlier replica.
+            let occupied = no_fit.occupied + fits.iter().map(|_| 1).sum::<u32>();
+            spread
+                .choose(pools, fits.iter().filter(is_free))
+                .ok_or_else(|| NoFit { occupied, ..no_fit.clone() })
+        };
+        found.map_err(|mut no_fit| {
+            if source.is_some() {
+                no_fit.not_selected += std::mem::take(&mut no_fit.occupied);
+            }
+            no_fit
+        })
+    }
+}
