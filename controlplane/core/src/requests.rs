@@ -66,7 +66,8 @@ impl<D: Disk> Member<D> {
             return self.reply(reply_to, if known == digest { done } else { reused });
         }
         let reserved = self.proposals.reserved();
-        match self.state.compose(&self.config.member, &reserved, &mut self.random, &mutation) {
+        let pools = self.scheduling.as_ref().map(|scheduling| scheduling.scheduler.pools());
+        match self.state.compose_indexed(&self.config.member, &reserved, pools, &mut self.random, &mutation) {
             Ok(composed) => self.propose_client(key, composed.body, composed.reserved, reply_to),
             Err(refusal) if confirmed => self.fail(reply_to, RequestError::Refused(refusal)),
             Err(_) => {

@@ -35,7 +35,7 @@ impl<D: Disk> Member<D> {
         }
         let (state, now) = (&self.state, self.now.monotonic);
         let scheduling = self.scheduling.get_or_insert_with(|| Scheduling {
-            scheduler: Scheduler::new(state),
+            scheduler: Scheduler::new(state).resuming(state, self.now.wall),
             clock: Stopwatch::start(state.revision(), now),
             next_cordon_review: FIRST_REVIEW,
             next_key_review: KEY_REVIEW_INTERVAL,

@@ -42,7 +42,7 @@
 //! - While a volume has a target, its mirror asks for changes of the in-sync set. The scheduler itself drops
 //!   only in-sync replicas that are reported or declared lost.
 //! - Queues and timers live in the leader's memory. A new leader reviews everything and restarts every timer,
-//!   so a wait can become longer but never shorter.
+//!   so a wait can become longer but never shorter. Only the day that an outage may last goes on.
 
 mod decision;
 mod evacuation;
@@ -71,13 +71,13 @@ pub(crate) use target::missing_host;
 
 use crate::compose::{new_id, new_key};
 use crate::data::{Links, Replication};
-use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
+use crate::ids::{Bytes, NodeName, PoolName, Timestamp, VolumeId};
 use crate::nodes::{CommittedSpace, Placement, PoolSpec};
 use crate::placement::{Arrivals, PoolIndex, Service};
 use crate::state::{Change, State};
 use basalt_clock::Random;
 use origins::PlannedCopies;
-use outage::{Outage, OutageWatch};
+use outage::OutageWatch;
 use rebuilds::Rebuild;
 use reviews::{ReviewQueues, SHARES};
 use std::collections::{BTreeMap, BTreeSet};
@@ -151,7 +151,7 @@ struct Batch {
 struct Review<'a> {
     state: &'a State,
     responsive: &'a BTreeSet<NodeName>,
-    outage: Outage,
+    outages: &'a OutageWatch,
     id: VolumeId,
     replication: &'a Replication,
     service: Service,
@@ -174,6 +174,18 @@ impl Scheduler {
             scheduler.pools.note(state, node);
         }
         scheduler
+    }
+
+    /// Lets the waits of an outage go on from the term before. `wall` is the time at which this term begins.
+    #[must_use]
+    pub fn resuming(mut self, state: &State, wall: Timestamp) -> Self {
+        self.outages.resume(state, wall);
+        self
+    }
+
+    /// Returns the index of the pools, for [`State::compose_indexed`].
+    pub fn pools(&self) -> &PoolIndex {
+        &self.pools
     }
 
     /// Queues the volumes and snapshots that an applied command has affected.
@@ -346,7 +358,7 @@ impl Scheduler {
                 let mut review = Review {
                     state,
                     responsive,
-                    outage: self.outages.outage(),
+                    outages: &self.outages,
                     id,
                     replication,
                     service,

@@ -8,10 +8,10 @@ use super::Review;
 use super::repair::Goal;
 use super::timers::Condition;
 use crate::data::{Need, Replica};
-use crate::ids::NodeName;
+use crate::ids::{NodeName, Timestamp};
 use crate::nodes::{Liveness, Problem, ProblemReason};
 use crate::state::State;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Divisor of the number of nodes that gives the most that may be lost without an outage.
@@ -23,7 +23,7 @@ const WAIT_MAX: Duration = Duration::from_hours(24);
 
 /// State of the last outage that this leader has seen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Outage {
+enum Outage {
     #[default]
     Never,
     Ongoing,
@@ -37,12 +37,21 @@ pub(super) enum Outage {
 pub(super) struct OutageWatch {
     /// Nodes whose daemons are lost, and that no person has abandoned.
     lost: BTreeSet<NodeName>,
+    /// Time for which nodes were lost already when this term began.
+    lost_before: BTreeMap<NodeName, Duration>,
     outage: Outage,
 }
 
 impl OutageWatch {
-    pub(super) fn outage(&self) -> Outage {
-        self.outage
+    /// Counts the time for which nodes are lost at the start of a term. It comes from the wall clocks of two
+    /// leaders. A wrong clock only ends the wait early, and never before `replaceAfter` in this term.
+    pub(super) fn resume(&mut self, state: &State, wall: Timestamp) {
+        for node in state.nodes().values() {
+            if let Liveness::Lost { since } = node.liveness {
+                let absence = Duration::from_millis(wall.0.saturating_sub(since.0));
+                self.lost_before.insert(node.name.clone(), absence);
+            }
+        }
     }
 
     /// Records the state of a node that has changed or was removed.
@@ -51,7 +60,10 @@ impl OutageWatch {
             Some(node) if matches!(node.liveness, Liveness::Lost { .. }) && !node.abandoned => {
                 self.lost.insert(name.clone())
             }
-            _ => self.lost.remove(name),
+            _ => {
+                self.lost_before.remove(name);
+                self.lost.remove(name)
+            }
         };
     }
 
@@ -78,7 +90,7 @@ impl Review<'_> {
     /// has begun can end only with full redundancy.
     pub(super) fn outage_delays(&mut self, replica: &Replica, goal: &Goal<'_>) -> bool {
         let (set, nodes) = (self.replication, &self.state.nodes);
-        let applies = self.outage != Outage::Never
+        let applies = self.outages.outage != Outage::Never
             && replica.internal.provisioned
             && !replica.is_lost()
             && !nodes.is_live(replica.node())
@@ -86,9 +98,10 @@ impl Review<'_> {
             && set.replicas.len() <= goal.count
             && set.suffices(Need::Redundancy(2), |_| true);
         let (timers, timeout) = (&mut self.notes.timers, Duration::from_millis(goal.replace_after.0));
+        let waited = || self.outages.lost_before.get(replica.node()).copied().unwrap_or_default();
         applies
-            && !matches!(self.outage, Outage::Ended(at) if timers.reached(at.saturating_add(timeout)))
-            && !timers.lasted(Condition::Unusable(replica.id), WAIT_MAX)
+            && !matches!(self.outages.outage, Outage::Ended(at) if timers.reached(at.saturating_add(timeout)))
+            && !timers.lasted(Condition::Unusable(replica.id), WAIT_MAX.saturating_sub(waited()))
     }
 
     /// Returns the problem of a set with a replica that only an outage keeps from being replaced.

@@ -224,3 +224,17 @@ fn the_snapshot_of_a_deleted_volume_waits_like_a_volume() {
     wait(&mut played, DAY);
     assert_eq!(copies(&played).online_members().count(), 3);
 }
+
+#[test]
+fn a_new_leader_goes_on_with_the_day() {
+    // A clock that is far ahead still leaves the usual time, and one that is behind the whole day.
+    for (wall_ms, left) in [(1 + 23 * 3_600_000, 3_600), (u64::MAX, REPLACE_AFTER), (0, DAY)] {
+        let mut played = in_outage();
+        played.change_leader_at(Timestamp(wall_ms));
+        played.pass(0);
+        played.pass(left - 10);
+        assert_eq!(replacements(&played), 0, "{left}");
+        wait(&mut played, 10);
+        assert_eq!(replacements(&played), 24, "{left}");
+    }
+}

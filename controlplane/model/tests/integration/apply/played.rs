@@ -207,6 +207,12 @@ impl Played {
         (self.scheduler, self.now) = (Scheduler::new(&self.state), Duration::ZERO);
     }
 
+    /// Changes to a leader whose wall clock shows this time.
+    pub(super) fn change_leader_at(&mut self, wall: Timestamp) {
+        (self.scheduler, self.now) =
+            (Scheduler::new(&self.state).resuming(&self.state, wall), Duration::ZERO);
+    }
+
     /// Lets seconds pass, then works until nothing changes.
     pub(super) fn pass(&mut self, seconds: u64) {
         self.now += Duration::from_secs(seconds);
