@@ -157,7 +157,9 @@ impl<D: Disk> Member<D> {
 
     fn found(&mut self, cluster: ClusterId) -> Result<(), Fatal> {
         self.group.log_mut().bind_cluster(cluster)?;
-        self.group.found(first_state(cluster, self.config.initial_level).encode()?);
+        let state = first_state(cluster, self.config.initial_level);
+        self.group.found(state.encode()?);
+        self.offered = Some(state);
         Ok(())
     }
 }

@@ -25,9 +25,11 @@ mod requests;
 mod running_time;
 mod scheduling;
 mod sessions;
+mod slice;
 mod snapshots;
 
 pub use api::*;
 pub use member::Member;
 pub use recover::{EmptyMember, Inspected, Recovered, inspect, recover};
-pub use snapshots::SnapshotJob;
+pub use slice::SLICE;
+pub use snapshots::{InstallJob, LoadedSnapshot, SnapshotJob};

@@ -9,6 +9,7 @@ use crate::pending::{PendingReads, Proposals};
 use crate::running_time::Stopwatch;
 use crate::scheduling::Scheduling;
 use crate::sessions::Sessions;
+use crate::slice::Slice;
 use basalt_clock::{Instant, Random, SeededRandom, mark, planted};
 use basalt_model::{Command, DiskId, FeatureLevel, Member as Listed, MemberId, Revision, State};
 use basalt_raft::{
@@ -16,6 +17,7 @@ use basalt_raft::{
     Progress,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// Most rounds of work in one call; the next call does the rest.
 const ROUNDS_MAX: u32 = 64;
@@ -27,12 +29,15 @@ const CATCH_UP_EVENTS_MAX: usize = 512;
 
 /// One control-plane member. Call its inputs in any order, then [`Member::take_outputs`]: everything that
 /// came in since the last call is made durable with one disk sync before anything goes out. Then call
-/// [`Member::begin_snapshot`], or the log grows without bound.
+/// [`Member::begin_snapshot`], or the log grows without bound, and [`Member::begin_install`], or a member
+/// that is far behind never catches up.
 #[derive(Debug)]
 pub struct Member<D: Disk> {
     pub(crate) config: Config,
     pub(crate) group: Group<D>,
     pub(crate) state: State,
+    /// State of the snapshot that the next round may install.
+    pub(crate) offered: Option<State>,
     pub(crate) now: Now,
     pub(crate) random: Entropy,
     /// Random id of this process run, which tells its read contexts from those of an earlier run.
@@ -99,6 +104,7 @@ impl<D: Disk> Member<D> {
             config,
             group,
             state,
+            offered: None,
             now,
             random: Entropy::Seeded(random),
             proposals: Proposals::default(),
@@ -165,19 +171,28 @@ impl<D: Disk> Member<D> {
 
     /// Processes all inputs, and returns what is to be sent. After an error the member must not be used.
     pub fn take_outputs(&mut self) -> Result<Outputs, Fatal> {
+        self.take_outputs_within(&|| Duration::ZERO)
+    }
+
+    /// Same as [`Self::take_outputs`], with a bounded turn. Committed entries, sessions and reviews each get
+    /// one [`SLICE`](crate::SLICE) of `clock`, and at least one step. See also [`Self::has_work`].
+    pub fn take_outputs_within(&mut self, clock: &dyn Fn() -> Duration) -> Result<Outputs, Fatal> {
         if let Some(fatal) = self.failed.take() {
             return Err(fatal);
         }
+        let turn = Slice::begin(clock);
         for _ in 0..ROUNDS_MAX {
             self.ask_read_index();
-            let progress = self.group.drive()?;
-            let busy = !progress.applied.is_empty() || !progress.reads.is_empty();
-            self.take_progress(progress)?;
+            let (applied, progress) = (self.group.applied(), self.group.drive()?);
+            let has_reads = !progress.reads.is_empty();
+            self.take_progress(progress, &Slice::begin(clock))?;
+            let busy = has_reads || self.group.applied() != applied;
             self.follow_leadership();
             let answered = self.answer_reads();
-            self.reconcile_sessions();
-            self.schedule();
-            if !busy && !answered && self.pending_reads.fresh.is_empty() && !self.group.has_work() {
+            self.reconcile_sessions(&Slice::begin(clock));
+            self.schedule(&Slice::begin(clock));
+            let is_done = !busy && !answered && self.pending_reads.fresh.is_empty() && !self.group.has_work();
+            if is_done || turn.is_spent() {
                 break;
             }
         }
@@ -189,29 +204,37 @@ impl<D: Disk> Member<D> {
         Ok(std::mem::take(&mut self.outputs))
     }
 
-    fn take_progress(&mut self, progress: Progress) -> Result<(), Fatal> {
-        let Progress { messages, applied, reads } = progress;
-        for applied in applied {
+    /// Returns true if the last turn has left work that needs no further input.
+    pub fn has_work(&self) -> bool {
+        self.group.has_work()
+            || !self.pending_reads.fresh.is_empty()
+            || (self.ready_to_lead() && self.sessions.has_dirty())
+            || self.has_reviews()
+    }
+
+    /// Applies what is committed, until the slice is spent.
+    fn take_progress(
+        &mut self,
+        Progress { messages, is_installed, reads }: Progress,
+        slice: &Slice<'_>,
+    ) -> Result<(), Fatal> {
+        match self.offered.take() {
+            Some(state) if is_installed => self.install(state),
+            refused => {
+                assert!(!is_installed, "a snapshot was installed without its state");
+                self.outputs.unused_states.extend(refused);
+            }
+        }
+        while let Some(applied) = self.group.next_applied()? {
             match applied {
                 Applied::Command { index, term, data } => self.apply(index, term, &data)?,
                 Applied::Membership { index, .. } => {
                     self.state.advance(Revision(index));
                     self.publish(vec![Event { revision: Revision(index), kind: EventKind::Cluster }]);
                 }
-                Applied::Snapshot(snapshot) => {
-                    let index = snapshot.index;
-                    self.state =
-                        State::decode(&snapshot.data).map_err(|source| Fatal::Snapshot { index, source })?;
-                    self.snapshot_level = self.state.level();
-                    self.fail_proposals(&RequestError::Uncertain);
-                    let revision = self.state.revision();
-                    self.history.restart(revision);
-                    self.publish(vec![Event { revision, kind: EventKind::Resync }]);
-                    if self.group.membership().voters == [self.config.member.id.get()] {
-                        // The sole voter of a new cluster need not wait for an election timeout.
-                        self.group.campaign();
-                    }
-                }
+            }
+            if slice.is_spent() {
+                break;
             }
         }
         for (context, index) in reads {
@@ -222,6 +245,20 @@ impl<D: Disk> Member<D> {
             self.send_to(to, None, body);
         }
         Ok(())
+    }
+
+    /// Replaces the state by that of a snapshot.
+    fn install(&mut self, state: State) {
+        self.outputs.unused_states.push(std::mem::replace(&mut self.state, state));
+        self.snapshot_level = self.state.level();
+        self.fail_proposals(&RequestError::Uncertain);
+        let revision = self.state.revision();
+        self.history.restart(revision);
+        self.publish(vec![Event { revision, kind: EventKind::Resync }]);
+        if self.group.membership().voters == [self.config.member.id.get()] {
+            // The sole voter of a new cluster need not wait for an election timeout.
+            self.group.campaign();
+        }
     }
 
     fn apply(&mut self, index: u64, term: u64, data: &[u8]) -> Result<(), Fatal> {

@@ -53,7 +53,11 @@ impl<D: Disk> Member<D> {
                 self.silent_ticks = 0;
                 match message.body {
                     PeerBody::Raft(raft) => self.group.step(message.from, raft),
-                    PeerBody::SnapshotChunk(chunk) => self.group.snapshot_chunk(message.from, chunk),
+                    PeerBody::SnapshotChunk(chunk) => {
+                        if let Err(error) = self.group.snapshot_chunk(message.from, chunk) {
+                            self.failed.get_or_insert(error.into());
+                        }
+                    }
                     PeerBody::SnapshotAck(ack) => self.group.snapshot_ack(message.from, ack),
                     PeerBody::Announce { .. } | PeerBody::Introduce(_) | PeerBody::Refused(_) => {}
                 }

@@ -62,6 +62,8 @@ pub(crate) struct Proposal {
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
     by_index: BTreeMap<u64, Proposal>,
+    /// Index of the newest proposal of each topic.
+    by_topic: BTreeMap<Topic, u64>,
 }
 
 impl Proposals {
@@ -70,16 +72,27 @@ impl Proposals {
     }
 
     pub(crate) fn insert(&mut self, index: u64, proposal: Proposal) -> Option<Proposal> {
-        self.by_index.insert(index, proposal)
+        let replaced = self.take(index);
+        if let Purpose::Own(topic) = &proposal.purpose {
+            self.by_topic.insert(topic.clone(), index);
+        }
+        self.by_index.insert(index, proposal);
+        replaced
     }
 
     pub(crate) fn take(&mut self, index: u64) -> Option<Proposal> {
-        self.by_index.remove(&index)
+        let proposal = self.by_index.remove(&index)?;
+        if let Purpose::Own(topic) = &proposal.purpose
+            && self.by_topic.get(topic) == Some(&index)
+        {
+            self.by_topic.remove(topic);
+        }
+        Some(proposal)
     }
 
     /// Takes all, in the order of the log.
     pub(crate) fn take_all(&mut self) -> Vec<Proposal> {
-        std::mem::take(&mut self.by_index).into_values().collect()
+        std::mem::take(self).by_index.into_values().collect()
     }
 
     /// Takes those whose deadline has passed.
@@ -90,7 +103,7 @@ impl Proposals {
             .filter(|(_, proposal)| proposal.deadline <= now)
             .map(|(index, _)| *index)
             .collect();
-        expired.into_iter().filter_map(|index| self.by_index.remove(&index)).collect()
+        expired.into_iter().filter_map(|index| self.take(index)).collect()
     }
 
     /// Attaches a retry to the same request in flight. Returns false if there is none.
@@ -108,14 +121,14 @@ impl Proposals {
     }
 
     pub(crate) fn has(&self, topic: &Topic) -> bool {
-        self.by_index.values().any(|proposal| matches!(&proposal.purpose, Purpose::Own(own) if own == topic))
+        self.by_topic.contains_key(topic)
     }
 
     /// Returns the pool space that the proposals in flight will claim.
     pub(crate) fn reserved(&self) -> BTreeMap<Placement, CommittedSpace> {
         let mut reserved: BTreeMap<Placement, CommittedSpace> = BTreeMap::new();
-        for (placement, claim) in self.by_index.values().flat_map(|proposal| proposal.reserved.clone()) {
-            reserved.entry(placement).or_default().add(claim);
+        for (placement, claim) in self.by_index.values().flat_map(|proposal| &proposal.reserved) {
+            reserved.entry(placement.clone()).or_default().add(*claim);
         }
         reserved
     }

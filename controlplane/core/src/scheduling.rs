@@ -5,6 +5,7 @@ use crate::cordons::FIRST_REVIEW;
 use crate::member::Member;
 use crate::pending::Topic;
 use crate::running_time::Stopwatch;
+use crate::slice::Slice;
 use basalt_model::{Body, NodeName, Scheduler};
 use basalt_raft::Disk;
 use std::collections::BTreeSet;
@@ -72,8 +73,15 @@ impl<D: Disk> Member<D> {
         }
     }
 
+    /// Returns true if the next turn would run reviews.
+    pub(crate) fn has_reviews(&self) -> bool {
+        self.scheduling.as_ref().is_some_and(|it| it.scheduler.has_work(it.clock.counted))
+            && !self.proposals.has(&Topic::Schedule)
+            && !self.sessions.is_admitting()
+    }
+
     /// Proposes the next batch of decisions, unless one is under way.
-    pub(crate) fn schedule(&mut self) {
+    pub(crate) fn schedule(&mut self, slice: &Slice<'_>) {
         let Some(Scheduling { scheduler, clock, .. }) = &mut self.scheduling else { return };
         if self.proposals.has(&Topic::Schedule) {
             return;
@@ -86,8 +94,10 @@ impl<D: Disk> Member<D> {
         if !scheduler.has_work(clock.counted) {
             return;
         }
+        scheduler.hold_routine(self.sessions.is_admitting());
+        let (reserved, random) = (self.proposals.reserved(), &mut self.random);
         let decisions =
-            scheduler.decide(&self.state, clock.counted, self.proposals.reserved(), &mut self.random);
+            scheduler.decide_within(&self.state, clock.counted, reserved, random, &|| slice.percent_spent());
         for decision in &decisions {
             tracing::debug!(?decision, "scheduled");
         }

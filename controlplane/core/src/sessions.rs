@@ -4,20 +4,24 @@
 mod differing;
 mod listed;
 mod push;
+mod reports;
 mod sweep;
 
 use crate::api::{Hello, NODE_PROTOCOL, NodeMessage, SessionId, SessionRefusal, ToNode};
 use crate::member::Member;
 use crate::pending::{Purpose, Topic};
 use crate::refused::{RefusedDaemons, set_problem};
+use crate::slice::Slice;
 use basalt_clock::{Instant, mark, planted};
 use basalt_model::{
     Body, Change, DataKey, Epoch, KeepReservation, Liveness, NewerCopy, Node, NodeName, NodeObserved,
-    ProblemReason, Report, ReportNode, Reservation, Revision, SentStates, SpaceReport, TrashObserved,
+    ProblemReason, Report, ReportNode, Reservation, Revision, SentStates, SpaceReport, State, TrashObserved,
     VolumeHealth, VolumeId, VolumeObserved,
 };
 use basalt_raft::Disk;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
 
 /// Most deletions of one node that are proposed at a time; each commit brings up the next.
 const CONFIRMATIONS_MAX: usize = 64;
@@ -25,7 +29,7 @@ const CONFIRMATIONS_MAX: usize = 64;
 /// Phase of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The node is being bound to this daemon.
+    /// The node is being bound to this daemon, or the welcome waits.
     Binding,
     /// Welcomed; its first full report has not come.
     Welcomed,
@@ -41,18 +45,21 @@ struct Session {
     phase: Phase,
     last_heard: Instant,
     observed: Option<NodeObserved>,
-    volumes: BTreeMap<VolumeId, VolumeObserved>,
-    /// Replicas of the node that the daemon has reported about (`listed.rs`).
-    listed: BTreeSet<VolumeId>,
+    /// Reports that have yet to be merged into the fields below.
+    unread: Vec<Report>,
+    /// Last reports. One that equals the state's is the state's own value.
+    volumes: BTreeMap<VolumeId, Arc<VolumeObserved>>,
     /// Ids whose report or space may differ from the state's, or be missing. A reconcile looks at no others.
     differing: BTreeSet<VolumeId>,
+    /// Ids that differ only by measurements which wait for the node's turn. A reconcile leaves them out.
+    deferred: BTreeSet<VolumeId>,
     deleted: BTreeMap<VolumeId, u64>,
     reservations: BTreeMap<VolumeId, (Epoch, Reservation)>,
     trash: BTreeMap<VolumeId, TrashObserved>,
     space: BTreeMap<VolumeId, SpaceReport>,
     newer: BTreeMap<VolumeId, NewerCopy>,
-    /// Revision of the desired state that the last report was about.
-    reported: Revision,
+    /// Revision of the desired state that the last report was about; `None` until one is merged.
+    reported: Option<Revision>,
     /// Revision of the desired state that was sent last.
     pushed: Option<Revision>,
     /// Data keys that were sent last.
@@ -68,15 +75,22 @@ pub(crate) struct Sessions {
     by_node: BTreeMap<NodeName, SessionId>,
     /// Sessions for which something has changed since their last reconcile.
     dirty: BTreeSet<SessionId>,
-    /// Reverse index of the sessions' listed ids.
+    /// Session whose reconcile has ended a turn. The next turn begins after it, so that none starves.
+    last_reconciled: Option<SessionId>,
+    /// Replicas that a session has reported about (`listed.rs`).
     reporters: BTreeSet<(VolumeId, SessionId)>,
     /// Nodes that are live in the state but have no session, with the start of their absence.
     absent: BTreeMap<NodeName, Instant>,
     sent: SentStates,
-    /// Entries of the first desired states that were built in this tick.
+    /// Entries of the first desired states that were admitted in this tick.
     first_entries: usize,
-    /// Sessions whose first desired state waits for a later tick.
-    waiting: BTreeSet<SessionId>,
+    /// Sessions whose first desired state has yet to be built, each with true once a tick has admitted it.
+    waiting: BTreeMap<SessionId, bool>,
+    /// Sessions whose welcome waits for a later tick.
+    unwelcomed: BTreeSet<SessionId>,
+    /// Welcomed sessions whose first report has yet to be merged, with the time of the welcome and the number
+    /// of their entries.
+    expected: BTreeMap<SessionId, (Instant, usize)>,
     sweep: sweep::Sweep,
     pub(crate) refused: RefusedDaemons,
     pub(crate) pacer: basalt_model::MeasurementPacer,
@@ -85,6 +99,16 @@ pub(crate) struct Sessions {
 impl Sessions {
     pub(crate) fn len(&self) -> usize {
         self.sessions.len()
+    }
+
+    /// Returns true while sessions wait for their welcome or their first desired state.
+    pub(crate) fn is_admitting(&self) -> bool {
+        !self.unwelcomed.is_empty() || !self.waiting.is_empty()
+    }
+
+    /// Returns true if a session waits for its reconcile.
+    pub(crate) fn has_dirty(&self) -> bool {
+        !self.dirty.is_empty()
     }
 
     /// Returns true if a daemon has a session as this node.
@@ -107,12 +131,14 @@ impl Sessions {
         }
     }
 
-    fn remove(&mut self, id: SessionId) -> Option<Session> {
+    fn remove(&mut self, state: &State, id: SessionId) -> Option<Session> {
         let session = self.sessions.remove(&id)?;
         self.waiting.remove(&id);
+        self.unwelcomed.remove(&id);
+        self.expected.remove(&id);
         self.dirty.remove(&id);
-        for listed in &session.listed {
-            self.reporters.remove(&(*listed, id));
+        for listed in state.ids_on(&session.hello.node) {
+            self.reporters.remove(&(listed, id));
         }
         if self.by_node.get(&session.hello.node) == Some(&id) {
             self.by_node.remove(&session.hello.node);
@@ -134,6 +160,13 @@ impl Sessions {
     /// Marks a node's session for a reconcile.
     pub(crate) fn note(&mut self, node: &NodeName) {
         self.dirty.extend(self.by_node.get(node).copied());
+    }
+
+    /// Takes the next dirty session.
+    fn next_dirty(&mut self) -> Option<SessionId> {
+        let after = self.last_reconciled.map_or(Bound::Unbounded, Bound::Excluded);
+        let id = *self.dirty.range((after, Bound::Unbounded)).next().or(self.dirty.first())?;
+        self.dirty.take(&id)
     }
 
     fn of_node(&mut self, node: &NodeName) -> Option<&mut Session> {
@@ -160,7 +193,7 @@ impl<D: Disk> Member<D> {
 
     /// A daemon's connection ended.
     pub fn node_closed(&mut self, id: SessionId) {
-        if let Some(session) = self.sessions.remove(id) {
+        if let Some(session) = self.sessions.remove(&self.state, id) {
             mark!("session-closed");
             self.sessions.absent.entry(session.hello.node).or_insert(self.now.monotonic);
         }
@@ -185,14 +218,15 @@ impl<D: Disk> Member<D> {
                     last_heard: self.now.monotonic,
                     observed: None,
                     volumes: BTreeMap::new(),
-                    listed: BTreeSet::new(),
+                    unread: Vec::new(),
+                    deferred: BTreeSet::new(),
                     differing: BTreeSet::new(),
                     deleted: BTreeMap::new(),
                     reservations: BTreeMap::new(),
                     trash: BTreeMap::new(),
                     space: BTreeMap::new(),
                     newer: BTreeMap::new(),
-                    reported: Revision(0),
+                    reported: None,
                     pushed: None,
                     keys: Vec::new(),
                     settled: false,
@@ -245,45 +279,6 @@ impl<D: Disk> Member<D> {
         (self.state.level().node_protocol(), NODE_PROTOCOL.1)
     }
 
-    fn report(&mut self, id: SessionId, mut report: Report) {
-        let now = self.now.monotonic;
-        self.sessions.list(&self.state, id, &mut report);
-        let Some(session) = self.sessions.sessions.get_mut(&id) else { return };
-        session.last_heard = now;
-        session.reported = report.revision;
-        self.sessions.dirty.insert(id);
-        session.note_report(&self.state, &report);
-        match (session.phase, report.full) {
-            (Phase::Binding, _) | (Phase::Welcomed, false) => {
-                return self.refuse(id, SessionRefusal::Protocol);
-            }
-            (Phase::Welcomed | Phase::Synced, true) => {
-                session.phase = Phase::Synced;
-                session.volumes = BTreeMap::new();
-                session.deleted = BTreeMap::new();
-                session.reservations = BTreeMap::new();
-                session.trash = BTreeMap::new();
-                session.space = BTreeMap::new();
-            }
-            (Phase::Synced, false) => {}
-        }
-        if report.observed.is_some() {
-            session.observed = report.observed;
-        }
-        session.volumes.extend(report.volumes);
-        session.space.extend(report.space);
-        session.reservations.extend(report.reservations);
-        let node = &session.hello.node;
-        let ordered: BTreeSet<VolumeId> = self.state.tombstones_on(node).map(|order| order.volume).collect();
-        session.deleted.extend(report.deleted);
-        session.deleted.retain(|id, _| ordered.contains(id));
-        session.trash.extend(report.trash);
-        session.trash.retain(|id, _| self.state.trash().entries().contains_key(id));
-        session.newer = report.newer;
-        let trash = self.state.trash().entries();
-        session.newer.retain(|id, _| self.state.has_replica(node, *id) || trash.contains_key(id));
-    }
-
     /// Ends a session, or does not begin it.
     fn refuse(&mut self, id: SessionId, refusal: SessionRefusal) {
         self.outputs.nodes.push((id, ToNode::Refused(refusal)));
@@ -319,6 +314,7 @@ impl<D: Disk> Member<D> {
         if !self.ready_to_lead() {
             return;
         }
+        self.welcome_waiting();
         self.admit_waiting();
         self.sweep();
         let sessions = &mut self.sessions;
@@ -355,20 +351,23 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Reconciles the sessions that are marked as dirty.
-    pub(crate) fn reconcile_sessions(&mut self) {
-        if !self.ready_to_lead() {
-            return;
-        }
-        for id in std::mem::take(&mut self.sessions.dirty) {
+    /// Reconciles the sessions that are marked as dirty, until the slice is spent.
+    pub(crate) fn reconcile_sessions(&mut self, slice: &Slice<'_>) {
+        while self.ready_to_lead()
+            && let Some(id) = self.sessions.next_dirty()
+        {
             self.reconcile_session(id);
+            if slice.is_spent() {
+                self.sessions.last_reconciled = Some(id);
+                return;
+            }
         }
+        self.sessions.last_reconciled = None;
     }
 
     fn reconcile_session(&mut self, id: SessionId) {
         let (min, max) = self.protocol();
         let Some(session) = self.sessions.sessions.get_mut(&id) else { return };
-        self.sessions.dirty.remove(&id);
         session.settled = false;
         if session.version < min {
             return self.refuse(id, SessionRefusal::Version { min, max });
@@ -384,29 +383,37 @@ impl<D: Disk> Member<D> {
             let body = Body::BindNodeInstance { node: name.clone(), instance: session.hello.instance };
             return self.propose_own(Topic::Bind(name), body);
         }
-        if phase == Phase::Binding {
-            self.welcome(id);
+        if phase == Phase::Binding && !self.welcome(id) {
+            return;
         }
         self.push_keys(id, &name);
         self.push_desired(id, &name);
         if phase == Phase::Synced {
-            self.sessions.narrow_differing(&self.state, id);
+            self.sessions.merge_unread(&self.state, id);
             self.propose_reports(id, &name);
         }
     }
 
     /// Proposes the parts of a daemon's reports that the state does not have yet.
     fn propose_reports(&mut self, id: SessionId, name: &NodeName) {
+        // No report is proposed beside one in flight, whose commit marks the session again.
+        let is_reporting = self.proposals.has(&Topic::Report(name.clone()));
+        if !is_reporting {
+            self.sessions.narrow_differing(&self.state, id);
+        }
         let (Some(node), Some(session)) = (self.state.nodes().get(name), self.sessions.sessions.get(&id))
         else {
             return;
         };
         let confirmed = self.confirmed(session);
         let pending_reservations = self.pending_reservations(session);
-        let changed = self.state.report_to_propose(self.report_of(session, node));
+        let report = (!is_reporting).then(|| self.report_of(session, node));
+        let mut changed = report.and_then(|report| self.state.report_to_propose(report));
         let live = node.liveness.is_live();
-        let changed = self.paced(name, changed);
-        if let Some(session) = self.sessions.sessions.get_mut(&id) {
+        if let Some(session) = self.sessions.sessions.get_mut(&id).filter(|_| !is_reporting) {
+            let (pacer, deferred) = (&mut self.sessions.pacer, &mut session.deferred);
+            changed = pacer.admit(&self.state, self.now.monotonic, name, changed, deferred);
+            session.differing.retain(|id| !deferred.contains(id));
             session.settled =
                 live && changed.is_none() && confirmed.is_empty() && pending_reservations.is_empty();
         }
@@ -420,7 +427,7 @@ impl<D: Disk> Member<D> {
         }
         match changed {
             Some(report) => self.propose_own(Topic::Report(name.clone()), Body::ReportNode(report)),
-            None if live => {}
+            None if live || is_reporting => {}
             None => {
                 let liveness = Liveness::Live { since: self.now.wall };
                 let body = Body::SetNodeLiveness { node: name.clone(), liveness };
@@ -437,7 +444,10 @@ impl<D: Disk> Member<D> {
 
     /// Marks every session as dirty.
     pub(crate) fn recheck_sessions(&mut self) {
-        self.sessions.dirty.extend(self.sessions.sessions.keys().copied());
+        for (id, session) in &mut self.sessions.sessions {
+            session.differing.append(&mut session.deferred);
+            self.sessions.dirty.insert(*id);
+        }
     }
 
     /// Returns the tombstones whose deletion the daemon has confirmed.
@@ -475,10 +485,11 @@ impl<D: Disk> Member<D> {
         let unknown = reported.filter(|(id, seen)| {
             let known = self.state.last_report(&node.name, **id);
             // With an unapplied change, the generation does not show whether a report predates the deletion.
-            let may_be_stale = seen.shortfall.is_some() && session.reported < node.desired;
-            known != Some(*seen) && !(may_be_stale && known.is_some_and(VolumeObserved::is_returning))
+            let may_be_stale = seen.shortfall.is_some() && session.reported < Some(node.desired);
+            known != Some(&***seen) && !(may_be_stale && known.is_some_and(VolumeObserved::is_returning))
         });
-        let mut volumes: BTreeMap<_, _> = unknown.map(|(id, seen)| (*id, seen.clone())).collect();
+        let mut volumes: BTreeMap<_, _> =
+            unknown.map(|(id, seen)| (*id, VolumeObserved::clone(seen))).collect();
         for id in session.differing.iter().copied().filter(|id| !session.volumes.contains_key(id)) {
             let Some(seen) = self.state.last_report(&node.name, id).filter(|seen| !seen.is_returning())
             else {

@@ -2,7 +2,7 @@
 
 use crate::message::{EntryKind, LogEntry, Membership, MessageKind, RaftMessage};
 use basalt_model::MemberId;
-use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType};
+use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType, Snapshot};
 
 pub(crate) fn entry_from_raft(entry: &Entry) -> LogEntry {
     let kind = match entry.get_entry_type() {
@@ -55,6 +55,15 @@ pub(crate) fn membership_to_raft(membership: &Membership) -> ConfState {
         auto_leave: membership.auto_leave,
         ..ConfState::default()
     }
+}
+
+/// Returns a snapshot without its state, which the raft library never sees.
+pub(crate) fn metadata_to_raft(index: u64, term: u64, membership: &Membership) -> Snapshot {
+    let mut snapshot = Snapshot::default();
+    let metadata = snapshot.mut_metadata();
+    (metadata.index, metadata.term) = (index, term);
+    metadata.set_conf_state(membership_to_raft(membership));
+    snapshot
 }
 
 /// Converts a message's kind; `None` for local messages, and for snapshots, which are sent in chunks.

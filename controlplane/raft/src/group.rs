@@ -1,17 +1,19 @@
 //! One member of the raft group: drives the raft library's `RawNode` through its ready cycle.
 
-use crate::convert::{entry_from_raft, membership_from_raft, message_from_raft, message_to_raft};
+use crate::convert::{
+    entry_from_raft, membership_from_raft, message_from_raft, message_to_raft, metadata_to_raft,
+};
 use crate::disk::Disk;
 use crate::error::LogError;
-use crate::log::{Log, PendingSnapshot, Snapshot, WrittenSnapshot};
+use crate::log::{Log, PendingSnapshot, ReceivedSnapshot, Snapshot, WrittenSnapshot};
 use crate::membership::MembershipChange;
 use crate::message::{Membership, PeerBody, RaftMessage, SnapshotAck, SnapshotChunk};
-use crate::transfer::{self, Arrival, Assembly, Outcome, Sender};
+use crate::transfer::{self, Outcome, Receiver, Sender, Source};
 use basalt_clock::{Random, SeededRandom, mark, planted};
 use basalt_model::MemberId;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Config, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 /// Settings of a member's part in the group.
 #[derive(Debug, Clone)]
@@ -40,8 +42,8 @@ const MESSAGE_BYTES: u64 = 1 << 20;
 const MESSAGES_IN_FLIGHT: usize = 64;
 /// Bytes of entries that are proposed and not committed.
 const UNCOMMITTED_BYTES: u64 = 64 << 20;
-/// Bytes of entries that are handed out to be applied at once.
-const COMMITTED_BYTES: u64 = 16 << 20;
+/// Bytes of committed entries that one round takes from the raft library.
+const COMMITTED_BYTES: u64 = 1 << 20;
 
 /// Reason why a proposal was rejected. Nothing was done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -54,7 +56,7 @@ pub enum ProposeError {
     Busy,
 }
 
-/// Committed entry or snapshot to apply.
+/// Committed entry to apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Applied {
     /// An entry with a command; empty for a new leader's first entry.
@@ -73,8 +75,6 @@ pub enum Applied {
         /// The membership from now on.
         membership: Membership,
     },
-    /// The state is replaced by a snapshot.
-    Snapshot(Snapshot),
 }
 
 /// Results of a round of work.
@@ -82,8 +82,8 @@ pub enum Applied {
 pub struct Progress {
     /// Messages to send, by receiver.
     pub messages: Vec<(MemberId, PeerBody)>,
-    /// Entries that were committed.
-    pub applied: Vec<Applied>,
+    /// True if the state is to be replaced by that of [`Group::found`] or [`Group::finish_install`].
+    pub is_installed: bool,
     /// Reads that may be answered once `index` is applied: context, index.
     pub reads: Vec<(Vec<u8>, u64)>,
 }
@@ -138,15 +138,17 @@ pub struct Group<D: Disk> {
     /// True while a snapshot is in progress.
     is_saving: bool,
     senders: BTreeMap<u64, Sender>,
-    assembly: Option<Assembly>,
-    /// Completely received snapshots, held until the end of the next round in case the library installs one.
-    arrived: BTreeMap<(u64, u64), Snapshot>,
+    receiver: Receiver<D::File>,
+    /// First snapshot of a new group, until the next round installs it.
+    first: Option<Snapshot>,
+    /// Committed entries that have yet to be applied.
+    unapplied: VecDeque<Entry>,
     outbox: Vec<(MemberId, PeerBody)>,
 }
 
 impl<D: Disk> Group<D> {
     /// Starts a member on its log. Its state is that of [`Log::snapshot`]; what follows comes out of
-    /// [`Group::drive`].
+    /// [`Group::next_applied`].
     pub fn new(config: GroupConfig, log: Log<D>) -> Result<Self, LogError> {
         let applied = log.snapshot().map_or((0, 0), |snapshot| (snapshot.index, snapshot.term));
         let election = config.election_ticks as usize;
@@ -177,8 +179,9 @@ impl<D: Disk> Group<D> {
             last_snapshot: applied.0,
             is_saving: false,
             senders: BTreeMap::new(),
-            assembly: None,
-            arrived: BTreeMap::new(),
+            receiver: Receiver::Idle,
+            first: None,
+            unapplied: VecDeque::new(),
             outbox: Vec::new(),
         };
         group.pin_timeout();
@@ -211,6 +214,8 @@ impl<D: Disk> Group<D> {
     pub fn tick(&mut self) {
         self.pin_timeout();
         self.node.tick();
+        let waiting = self.receiver.keep_alive(self.node.raft.term);
+        self.outbox.extend(waiting.map(|(to, ack)| (to, PeerBody::SnapshotAck(ack))));
         let mut ended = Vec::new();
         for (&to, sender) in &mut self.senders {
             match sender.tick() {
@@ -236,34 +241,34 @@ impl<D: Disk> Group<D> {
     }
 
     /// Handles a chunk of a snapshot.
-    pub fn snapshot_chunk(&mut self, from: MemberId, chunk: SnapshotChunk) {
-        let raft = &self.node.raft;
-        if chunk.term < raft.term || !transfer::names(&chunk.membership, self.config.member.get()) {
-            return;
+    pub fn snapshot_chunk(&mut self, from: MemberId, chunk: SnapshotChunk) -> Result<(), LogError> {
+        let term = self.node.raft.term;
+        if chunk.term < term || !transfer::names(&chunk.membership, self.config.member.get()) {
+            return Ok(());
         }
-        let term = chunk.term;
-        match transfer::receive(&mut self.assembly, from.get(), raft.term, chunk) {
-            Arrival::Ignore => {}
-            Arrival::Acknowledge(ack) => self.outbox.push((from, PeerBody::SnapshotAck(ack))),
-            Arrival::Complete(ack, snapshot) => {
-                self.outbox.push((from, PeerBody::SnapshotAck(ack)));
-                self.offer_snapshot(from, term, snapshot);
-            }
-        }
+        let ack = match chunk.index <= self.node.raft.raft_log.committed {
+            true => Some(Source::of(from, &chunk).final_ack(term)),
+            false => self.receiver.receive(self.node.mut_store(), from, term, chunk)?,
+        };
+        self.outbox.extend(ack.map(|ack| (from, PeerBody::SnapshotAck(ack))));
+        Ok(())
     }
 
-    /// Offers a complete snapshot to the raft library, which decides whether to install it.
-    fn offer_snapshot(&mut self, from: MemberId, term: u64, snapshot: Snapshot) {
+    /// Hands out a snapshot that has arrived whole. The caller loads it, and calls [`Group::finish_install`].
+    pub fn begin_install(&mut self) -> Option<ReceivedSnapshot<D::File>> {
+        self.receiver.take_complete()
+    }
+
+    /// Offers the loaded snapshot to the raft library. The next [`Group::drive`] says whether it was
+    /// installed: the log may have caught up meanwhile, or another member may lead.
+    pub fn finish_install(&mut self, written: WrittenSnapshot) {
+        let Receiver::Loading(source) = self.receiver else { panic!("no snapshot is being loaded") };
+        self.outbox.push((source.from, PeerBody::SnapshotAck(source.final_ack(self.node.raft.term))));
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgSnapshot);
-        message.from = from.get();
-        message.to = self.config.member.get();
-        message.term = term;
-        let metadata = message.mut_snapshot().mut_metadata();
-        metadata.index = snapshot.index;
-        metadata.term = snapshot.term;
-        metadata.set_conf_state(crate::convert::membership_to_raft(&snapshot.membership));
-        self.arrived.insert((snapshot.index, snapshot.term), snapshot);
+        (message.from, message.to, message.term) = (source.from.get(), self.config.member.get(), source.term);
+        message.set_snapshot(metadata_to_raft(written.0.index, written.0.term, &written.0.membership));
+        self.receiver = Receiver::Offered(written);
         self.step_library(message);
     }
 
@@ -330,32 +335,46 @@ impl<D: Disk> Group<D> {
         assert!(self.log().is_blank(), "a group is founded on an empty log");
         let membership = Membership { voters: vec![self.config.member.get()], ..Membership::default() };
         let snapshot = Snapshot { index: 1, term: 1, membership, data: data.into() };
-        let mut metadata = raft::eraftpb::Snapshot::default();
-        metadata.mut_metadata().index = snapshot.index;
-        metadata.mut_metadata().term = snapshot.term;
-        metadata.mut_metadata().set_conf_state(crate::convert::membership_to_raft(&snapshot.membership));
-        self.arrived.insert((snapshot.index, snapshot.term), snapshot);
+        let metadata = metadata_to_raft(snapshot.index, snapshot.term, &snapshot.membership);
+        self.first = Some(snapshot);
         let term = self.node.raft.term.max(1);
         self.node.raft.become_follower(term, raft::INVALID_ID);
         let restored = self.node.raft.restore(metadata);
         assert!(restored, "an empty log takes the first snapshot");
     }
 
-    /// Runs the ready cycle: persists entries, and returns what was committed and what is to be sent. All
-    /// inputs since the last call share one disk sync. The caller applies the result before it calls again.
+    /// Runs the ready cycle: persists entries, and returns what is to be sent. All inputs since the last call
+    /// share one disk sync. The caller then takes committed entries from [`Group::next_applied`], as many as
+    /// it has time for.
     pub fn drive(&mut self) -> Result<Progress, LogError> {
         let mut progress = Progress::default();
+        // While entries wait, the library hands out as few further ones as it can.
+        let bytes = if self.unapplied.is_empty() { COMMITTED_BYTES } else { 0 };
+        self.node.raft.set_max_committed_size_per_ready(bytes);
         while self.node.has_ready() {
             self.drive_ready(&mut progress)?;
+            if !self.unapplied.is_empty() {
+                break;
+            }
         }
-        self.arrived.clear();
+        let committed = self.node.raft.raft_log.committed;
+        if self.node.raft.has_pending_conf() && committed > self.applied.0 {
+            // These messages may tell of a change of membership before it is applied and synced here.
+            self.node.mut_store().sync_commit(committed)?;
+        }
+        if matches!(self.receiver, Receiver::Offered(_))
+            || matches!(self.receiver, Receiver::Receiving(source, _) if source.index <= committed)
+        {
+            self.receiver = Receiver::Idle;
+            self.node.mut_store().discard_received()?;
+        }
         progress.messages.append(&mut self.outbox);
         Ok(progress)
     }
 
-    /// Returns true when [`Group::drive`] has something to do.
+    /// Returns true when [`Group::drive`] or [`Group::next_applied`] has something to do.
     pub fn has_work(&self) -> bool {
-        self.node.has_ready() || !self.outbox.is_empty()
+        self.node.has_ready() || !self.outbox.is_empty() || !self.unapplied.is_empty()
     }
 
     fn drive_ready(&mut self, progress: &mut Progress) -> Result<(), LogError> {
@@ -368,11 +387,10 @@ impl<D: Disk> Group<D> {
         }
         if !ready.snapshot().is_empty() {
             let metadata = ready.snapshot().get_metadata();
-            let at = (metadata.index, metadata.term);
-            self.install(progress, at)?;
+            self.install((metadata.index, metadata.term))?;
+            progress.is_installed = true;
         }
-        let committed = ready.take_committed_entries();
-        self.apply(progress, committed)?;
+        self.unapplied.extend(ready.take_committed_entries());
         let entries = ready.take_entries();
         let must_sync = ready.must_sync();
         let hard = ready.hs().cloned();
@@ -387,43 +405,46 @@ impl<D: Disk> Group<D> {
         for message in light.take_messages() {
             self.send(message);
         }
-        let committed = light.take_committed_entries();
-        self.apply(progress, committed)?;
-        self.step_down_if_removed();
+        self.unapplied.extend(light.take_committed_entries());
         self.node.advance_apply_to(self.applied.0);
         Ok(())
     }
 
-    fn install(&mut self, progress: &mut Progress, at: (u64, u64)) -> Result<(), LogError> {
-        let snapshot = self.arrived.remove(&at).ok_or_else(|| LogError::Damaged {
-            file: "the snapshot that arrived".to_owned(),
-            offset: 0,
-            problem: "it is not the one that is to be installed",
-        })?;
+    /// Installs the snapshot that the library has taken, whose index and term are `at`.
+    fn install(&mut self, at: (u64, u64)) -> Result<(), LogError> {
         mark!("snapshot-installed");
-        self.node.mut_store().install_snapshot(snapshot.clone())?;
-        self.applied = (snapshot.index, snapshot.term);
-        self.last_snapshot = snapshot.index;
-        progress.applied.push(Applied::Snapshot(snapshot));
+        let log = self.node.mut_store();
+        match (self.first.take(), std::mem::take(&mut self.receiver)) {
+            (Some(first), _) if (first.index, first.term) == at => log.install_snapshot(first)?,
+            (_, Receiver::Offered(it)) if (it.0.index, it.0.term) == at => log.install_received(it)?,
+            _ => {
+                let (file, problem) =
+                    ("the snapshot that arrived", "it is not the one that is to be installed");
+                return Err(LogError::Damaged { file: file.to_owned(), offset: 0, problem });
+            }
+        }
+        self.unapplied.clear();
+        (self.applied, self.last_snapshot) = (at, at.0);
         Ok(())
     }
 
-    fn apply(&mut self, progress: &mut Progress, entries: Vec<Entry>) -> Result<(), LogError> {
-        for entry in entries {
-            let (index, term) = (entry.index, entry.term);
-            assert_eq!(index, self.applied.0 + 1, "committed entries come without holes");
-            match entry.get_entry_type() {
-                EntryType::EntryNormal => {
-                    progress.applied.push(Applied::Command { index, term, data: entry.data.to_vec() });
-                }
-                EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
-                    let membership = self.change_membership(&entry)?;
-                    progress.applied.push(Applied::Membership { index, membership });
-                }
+    /// Hands out the next committed entry, which the caller must apply at once. No input may come between
+    /// [`Group::drive`] and this call.
+    pub fn next_applied(&mut self) -> Result<Option<Applied>, LogError> {
+        let Some(entry) = self.unapplied.pop_front() else { return Ok(None) };
+        let (index, term) = (entry.index, entry.term);
+        assert_eq!(index, self.applied.0 + 1, "committed entries come without holes");
+        let applied = match entry.get_entry_type() {
+            EntryType::EntryNormal => Applied::Command { index, term, data: entry.data.to_vec() },
+            EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
+                Applied::Membership { index, membership: self.change_membership(&entry)? }
             }
-            self.applied = (index, term);
-        }
-        Ok(())
+        };
+        self.applied = (index, term);
+        self.step_down_if_removed();
+        self.node.advance_apply_to(index);
+        self.node.mut_store().note_applied(index);
+        Ok(Some(applied))
     }
 
     fn change_membership(&mut self, entry: &Entry) -> Result<Membership, LogError> {

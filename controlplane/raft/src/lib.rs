@@ -21,7 +21,9 @@ pub use disk::{CrashStyle, DiskFault};
 pub use disk::{DirectoryDisk, Disk, DiskError, DiskFile, MemoryDisk};
 pub use error::LogError;
 pub use group::{Applied, Group, GroupConfig, GroupStatus, MemberProgress, Progress, ProposeError};
-pub use log::{Identity, Log, LogConfig, PendingSnapshot, Snapshot, SnapshotHeader, WrittenSnapshot};
+pub use log::{
+    Identity, Log, LogConfig, PendingSnapshot, ReceivedSnapshot, Snapshot, SnapshotHeader, WrittenSnapshot,
+};
 pub use membership::{MembershipChange, RoleChange};
 pub use message::{
     EntryKind, LogEntry, Membership, MessageKind, PeerBody, PeerMessage, PeerRefusal, RaftMessage,

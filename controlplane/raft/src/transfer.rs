@@ -3,13 +3,17 @@
 //! The sender reads each chunk from the snapshot's file. The file stays until two newer snapshots exist, and
 //! by then the log no longer continues it. A transfer that cannot read its file, or reads a wrong state,
 //! fails. The raft library then begins another one with the newest snapshot.
+//!
+//! The receiver writes each chunk to a file, which another thread then loads. Meanwhile the receiver keeps
+//! acknowledging all but the last byte. A sender that had finished would find the member still behind, and
+//! would send the snapshot again.
 
-use crate::disk::Disk;
+use crate::disk::{Disk, DiskFile};
 use crate::error::LogError;
-use crate::log::{Log, RunningCrc, Snapshot, SnapshotHeader};
+use crate::log::{Log, ReceivedSnapshot, RunningCrc, SnapshotHeader, WrittenSnapshot};
 use crate::message::{Membership, SnapshotAck, SnapshotChunk};
 use basalt_clock::{mark, planted};
-use std::sync::Arc;
+use basalt_model::MemberId;
 
 /// Most unacknowledged chunks in flight.
 const WINDOW: u64 = 4;
@@ -128,77 +132,118 @@ impl Sender {
     }
 }
 
-/// A snapshot that is being received.
-#[derive(Debug)]
-pub(crate) struct Assembly {
-    from: u64,
-    index: u64,
+/// Identity of a transfer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Source {
+    pub(crate) from: MemberId,
+    /// Term of the sender.
+    pub(crate) term: u64,
+    pub(crate) index: u64,
     log_term: u64,
     total: u64,
     total_crc: u32,
-    data: Vec<u8>,
 }
 
-/// Action after a chunk has arrived.
-#[derive(Debug)]
-pub(crate) enum Arrival {
-    /// Acknowledge the bytes received so far.
-    Acknowledge(SnapshotAck),
-    /// Acknowledge, and install the snapshot, which is complete.
-    Complete(SnapshotAck, Snapshot),
-    /// The chunk is invalid; send no answer.
-    Ignore,
+impl Source {
+    pub(crate) fn of(from: MemberId, chunk: &SnapshotChunk) -> Self {
+        let SnapshotChunk { term, index, log_term, total, total_crc, .. } = *chunk;
+        Self { from, term, index, log_term, total, total_crc }
+    }
+
+    /// Returns the acknowledgement that ends the transfer. `term` is that of the receiver.
+    pub(crate) fn final_ack(self, term: u64) -> SnapshotAck {
+        SnapshotAck { term, index: self.index, received: self.total, restart: false }
+    }
+
+    /// Returns the acknowledgement of all but the last byte.
+    fn waiting_ack(self, term: u64) -> SnapshotAck {
+        SnapshotAck { received: self.total.saturating_sub(1), ..self.final_ack(term) }
+    }
 }
 
-/// Adds a chunk to the assembly. A chunk of another snapshot starts a new assembly.
-pub(crate) fn receive(
-    assembly: &mut Option<Assembly>,
-    from: u64,
-    term: u64,
-    chunk: SnapshotChunk,
-) -> Arrival {
-    let same = |a: &Assembly| {
-        (a.from, a.index, a.log_term, a.total, a.total_crc)
-            == (from, chunk.index, chunk.log_term, chunk.total, chunk.total_crc)
-    };
-    if chunk.total > TOTAL_MAX
-        || (chunk.crc != crate::log::crc(&chunk.data) && !planted!("snapshot-chunk-lost"))
-    {
-        return Arrival::Ignore;
-    }
-    if !assembly.as_ref().is_some_and(same) {
-        *assembly = Some(Assembly {
-            from,
-            index: chunk.index,
-            log_term: chunk.log_term,
-            total: chunk.total,
-            total_crc: chunk.total_crc,
-            data: Vec::new(),
-        });
-    }
-    let Some(current) = assembly.as_mut() else { return Arrival::Ignore };
-    let mut have = current.data.len() as u64;
-    if chunk.offset == have && have + chunk.data.len() as u64 <= current.total {
-        if planted!("snapshot-chunk-lost") && have > 0 {
-            current.data.resize(current.data.len() + chunk.data.len(), b' ');
-        } else {
-            current.data.extend_from_slice(&chunk.data);
+/// Stage of the snapshot that this member receives.
+#[derive(Debug, Default)]
+pub(crate) enum Receiver<F> {
+    #[default]
+    Idle,
+    Receiving(Source, ReceivedSnapshot<F>),
+    /// The file is complete, and waits to be loaded.
+    Complete(Source, ReceivedSnapshot<F>),
+    /// Another thread loads the file.
+    Loading(Source),
+    /// The raft library decides in its next round whether it installs the snapshot.
+    Offered(WrittenSnapshot),
+}
+
+impl<F: DiskFile> Receiver<F> {
+    /// Takes a chunk, and returns its acknowledgement, if it gets one. The first chunk of another snapshot
+    /// starts a new file, unless the present one is complete.
+    pub(crate) fn receive<D: Disk<File = F>>(
+        &mut self,
+        log: &mut Log<D>,
+        from: MemberId,
+        term: u64,
+        mut chunk: SnapshotChunk,
+    ) -> Result<Option<SnapshotAck>, LogError> {
+        let source = Source::of(from, &chunk);
+        let mut ack = SnapshotAck { received: 0, ..source.final_ack(term) };
+        if chunk.total > TOTAL_MAX
+            || (chunk.crc != crate::log::crc(&chunk.data) && !planted!("snapshot-chunk-lost"))
+        {
+            return Ok(None);
         }
-        have = current.data.len() as u64;
-    } else if chunk.offset > have {
-        mark!("snapshot-chunk-out-of-order");
+        match self {
+            Self::Complete(..) | Self::Loading(_) | Self::Offered(_) => return Ok(None),
+            Self::Receiving(present, _) if *present == source => {}
+            _ if chunk.offset > 0 => return Ok(Some(ack)),
+            _ => {
+                *self = Self::Receiving(
+                    source,
+                    log.begin_receiving(chunk.index, chunk.log_term, chunk.membership)?,
+                )
+            }
+        }
+        let Self::Receiving(_, mut file) = std::mem::take(self) else {
+            unreachable!("it was matched or set")
+        };
+        let have = file.state().length();
+        if chunk.offset == have && have + chunk.data.len() as u64 <= source.total {
+            if planted!("snapshot-chunk-lost") && have > 0 {
+                chunk.data.fill(b' ');
+            }
+            file.append(&chunk.data)?;
+        } else if chunk.offset > have {
+            mark!("snapshot-chunk-out-of-order");
+        }
+        if file.state().length() < source.total {
+            ack.received = file.state().length();
+            *self = Self::Receiving(source, file);
+        } else if file.state().crc() == source.total_crc || planted!("snapshot-chunk-lost") {
+            ack = source.waiting_ack(term);
+            *self = Self::Complete(source, file);
+        } else {
+            mark!("snapshot-checksum-wrong");
+            ack.restart = true;
+            log.discard_received()?;
+        }
+        Ok(Some(ack))
     }
-    let ack = SnapshotAck { term, index: chunk.index, received: have, restart: false };
-    if have < current.total {
-        return Arrival::Acknowledge(ack);
+
+    /// Hands out the file once it is complete.
+    pub(crate) fn take_complete(&mut self) -> Option<ReceivedSnapshot<F>> {
+        let (next, file) = match std::mem::take(self) {
+            Self::Complete(source, file) => (Self::Loading(source), Some(file)),
+            other => (other, None),
+        };
+        *self = next;
+        file
     }
-    let whole = assembly.take().map(|assembly| assembly.data).unwrap_or_default();
-    if crate::log::crc(&whole) != chunk.total_crc && !planted!("snapshot-chunk-lost") {
-        mark!("snapshot-checksum-wrong");
-        return Arrival::Acknowledge(SnapshotAck { received: 0, restart: true, ..ack });
+
+    /// Returns the acknowledgement that keeps the sender waiting while the file is loaded, and its receiver.
+    pub(crate) fn keep_alive(&self, term: u64) -> Option<(MemberId, SnapshotAck)> {
+        let (Self::Complete(source, _) | Self::Loading(source)) = self else { return None };
+        Some((source.from, source.waiting_ack(term)))
     }
-    let SnapshotChunk { index, log_term, membership, .. } = chunk;
-    Arrival::Complete(ack, Snapshot { index, term: log_term, membership, data: Arc::new(whole) })
 }
 
 /// Returns true if the membership includes this member. The raft library refuses a snapshot that does not
@@ -213,8 +258,13 @@ pub(crate) fn names(membership: &Membership, member: u64) -> bool {
 mod tests {
     use super::*;
     use crate::disk::{DiskFault, MemoryDisk};
-    use crate::log::LogConfig;
-    use basalt_model::{DiskId, MemberId};
+    use crate::log::{LogConfig, Snapshot};
+    use basalt_model::DiskId;
+    use std::sync::Arc;
+
+    fn from() -> MemberId {
+        MemberId::new(2).unwrap()
+    }
 
     fn snapshot(length: usize) -> Snapshot {
         let data = (0..length).map(|n| u8::try_from(n % 251).unwrap()).collect();
@@ -246,7 +296,7 @@ mod tests {
         log: &mut Log<MemoryDisk>,
         lose: impl Fn(u64) -> bool,
     ) -> Option<Snapshot> {
-        let mut assembly = None;
+        let (mut receiver, (_, mut own, _)) = (Receiver::Idle, sending(0));
         let mut number = 0;
         for _ in 0..10_000 {
             for chunk in sender.next_chunks(log) {
@@ -254,13 +304,16 @@ mod tests {
                 if lose(number) {
                     continue;
                 }
-                match receive(&mut assembly, 1, 2, chunk) {
-                    Arrival::Acknowledge(ack) => assert_eq!(sender.acknowledge(ack), None),
-                    Arrival::Complete(ack, snapshot) => {
-                        assert_eq!(sender.acknowledge(ack), Some(Outcome::Finished));
-                        return Some(snapshot);
-                    }
-                    Arrival::Ignore => {}
+                let source = Source::of(from(), &chunk);
+                let Some(ack) = receiver.receive(&mut own, from(), 2, chunk).unwrap() else { continue };
+                assert_eq!(sender.acknowledge(ack).is_some(), source.total == 0);
+                if let Some(file) = receiver.take_complete() {
+                    let mut data = Vec::new();
+                    let (WrittenSnapshot(header), _) =
+                        file.load(|state| state.read_to_end(&mut data)).unwrap();
+                    assert_eq!(sender.acknowledge(source.final_ack(2)), Some(Outcome::Finished));
+                    let SnapshotHeader { index, term, membership, .. } = header;
+                    return Some(Snapshot { index, term, membership, data: Arc::new(data) });
                 }
             }
             if sender.tick() == Some(Outcome::Failed) {
@@ -326,18 +379,16 @@ mod tests {
     fn damaged_parts_are_ignored_and_a_wrong_whole_is_restarted() {
         let (_, mut log, mut sender) = sending(15);
         let mut chunks = sender.next_chunks(&mut log);
-        let mut assembly = None;
+        let mut receiver = Receiver::Idle;
+        let mut receive = |chunk| receiver.receive(&mut log, from(), 2, chunk).unwrap();
         let mut bad = chunks[0].clone();
         bad.data[0] ^= 1;
-        assert!(matches!(receive(&mut assembly, 1, 2, bad), Arrival::Ignore));
+        assert!(receive(bad).is_none());
         for chunk in &mut chunks {
             chunk.total_crc ^= 1;
         }
         let second = chunks.pop().unwrap();
-        let first = chunks.pop().unwrap();
-        assert!(
-            matches!(receive(&mut assembly, 1, 2, first), Arrival::Acknowledge(ack) if ack.received == 10)
-        );
-        assert!(matches!(receive(&mut assembly, 1, 2, second), Arrival::Acknowledge(ack) if ack.restart));
+        assert_eq!(receive(chunks.pop().unwrap()).unwrap().received, 10);
+        assert!(receive(second).unwrap().restart);
     }
 }

@@ -73,9 +73,19 @@ fn agreement(said: &RaftMessage) -> Option<RaftMessage> {
     Some(message(kind, said.term, last))
 }
 
+/// Runs the ready cycle and applies what is committed, until nothing is left. Returns the messages.
+fn drive(group: &mut Group<MemoryDisk>) -> Vec<(MemberId, PeerBody)> {
+    let mut messages = Vec::new();
+    while group.has_work() {
+        messages.extend(group.drive().unwrap().messages);
+        while group.next_applied().unwrap().is_some() {}
+    }
+    messages
+}
+
 /// One round of member 1, with the answers of member 2.
 fn step(group: &mut Group<MemoryDisk>) {
-    for (to, body) in group.drive().unwrap().messages {
+    for (to, body) in drive(group) {
         if let PeerBody::Raft(said) = body
             && to == id(2)
             && let Some(answer) = agreement(&said)
@@ -101,8 +111,26 @@ fn a_removal_is_known_after_a_power_failure() {
     drop(group);
     disk.crash(CrashStyle::LoseAll);
     let mut group = start(open(&disk));
-    group.drive().unwrap();
+    drive(&mut group);
     assert_eq!(group.membership().voters, [1], "it would wait for the vote of member 2 for ever");
+}
+
+#[test]
+fn a_removal_that_waits_to_be_applied_is_known_after_a_power_failure() {
+    let disk = MemoryDisk::new();
+    let mut group = first_of_two(&disk);
+    while group.applied() < 2 {
+        step(&mut group);
+    }
+    group.propose_membership(&MembershipChange { steps: vec![(id(2), RoleChange::Remove)] }).unwrap();
+    step(&mut group);
+    let told = group.drive().unwrap().messages;
+    assert!(told.iter().any(|(_, body)| matches!(body, PeerBody::Raft(said) if said.commit == 3)));
+    drop(group);
+    disk.crash(CrashStyle::LoseAll);
+    let mut group = start(open(&disk));
+    drive(&mut group);
+    assert_eq!(group.membership().voters, [1]);
 }
 
 /// A log whose end was written by a leader that is gone: it lets a learner in and then removes member 1,

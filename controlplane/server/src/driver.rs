@@ -18,8 +18,8 @@ use std::{
 use arc_swap::ArcSwap;
 use basalt_clock::Instant;
 use basalt_core::{
-    ClientRequest, Event, EventKind, Fatal, Member, NodeMessage, Now, Outputs, Reply, ReplyTo, SessionId,
-    Status, ToNode,
+    ClientRequest, Event, EventKind, Fatal, LoadedSnapshot, Member, NodeMessage, Now, Outputs, Reply,
+    ReplyTo, SLICE, SessionId, Status, ToNode,
 };
 use basalt_model::{MemberId, Node, NodeName, Receipt, Snapshot, State, Timestamp, Volume};
 use basalt_raft::{DirectoryDisk, DiskError, PeerBody, PeerMessage, WrittenSnapshot};
@@ -28,6 +28,7 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use crate::{
     addresses::{AddressBook, Sources},
     config::Addresses,
+    cpu_meter::CpuMeter,
     peers::Peers,
     relay::Relay,
 };
@@ -35,8 +36,8 @@ use crate::{
 /// Inputs that wait for the thread. At the limit clients are told that the member is overloaded, and peer
 /// messages are dropped, which raft expects of a network.
 const INPUTS_MAX: usize = 8_192;
-/// Most inputs in one turn, so that ticks and outputs are not starved.
-const TURN_INPUTS_MAX: usize = 2_048;
+/// CPU time from which a turn is logged, with the times at which its stages ended.
+const LONG_TURN: Duration = Duration::from_millis(70);
 /// Most event batches buffered for a slow watcher. One that lags further resumes from the member's history.
 const EVENT_TURNS_MAX: usize = 4_096;
 
@@ -179,6 +180,8 @@ struct DriverState {
     sources: Sources,
     /// Thread that writes the raft snapshot in progress.
     snapshot_writer: Option<thread::JoinHandle<Result<WrittenSnapshot, Fatal>>>,
+    /// Thread that decodes the leader's raft snapshot.
+    snapshot_loader: Option<thread::JoinHandle<Result<LoadedSnapshot, Fatal>>>,
     next_reply: u64,
     waiting: BTreeMap<ReplyTo, (About, oneshot::Sender<Answer>)>,
     sessions: BTreeMap<SessionId, mpsc::Sender<ToNode>>,
@@ -219,6 +222,7 @@ pub(crate) fn start(
         addresses,
         sources,
         snapshot_writer: None,
+        snapshot_loader: None,
         next_reply: 0,
         waiting: BTreeMap::new(),
         sessions: BTreeMap::new(),
@@ -234,45 +238,53 @@ pub(crate) fn start(
 
 impl DriverState {
     fn run(mut self) -> Result<(), Fatal> {
+        let mut meter = CpuMeter::of_this_thread();
         loop {
-            let first = match self.inputs.recv_timeout(self.tick) {
+            let wait = if self.member.has_work() { Duration::ZERO } else { self.tick };
+            let mut next = match self.inputs.recv_timeout(wait) {
                 Ok(input) => Some(input),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
-            let began = std::time::Instant::now();
+            let (began, is_idle) = (std::time::Instant::now(), next.is_none() && !wait.is_zero());
             self.peers.heartbeats.set_busy(true);
             self.member.tick(self.clock.now());
-            let mut next = first;
-            let mut taken = 0;
+            let ticked = began.elapsed();
             while let Some(input) = next {
                 if matches!(input, Input::Stop) {
                     return Ok(());
                 }
                 self.take(input);
-                taken += 1;
-                next = if taken < TURN_INPUTS_MAX { self.inputs.try_recv().ok() } else { None };
+                next = if began.elapsed() >= ticked + SLICE { None } else { self.inputs.try_recv().ok() };
             }
-            let outputs = self.member.take_outputs()?;
+            let read = began.elapsed();
+            let outputs = self.member.take_outputs_within(&|| began.elapsed())?;
+            let worked = began.elapsed();
             self.deliver(outputs);
-            self.advance_snapshot()?;
+            self.advance_snapshots()?;
             self.peers.heartbeats.set_busy(false);
-            if taken > 0 {
+            if !is_idle {
                 metrics::histogram!("basalt_control_turn_seconds").record(began.elapsed());
+            }
+            if let Some(cpu) = meter.end_turn().filter(|cpu| *cpu > LONG_TURN) {
+                tracing::debug!(?cpu, ?ticked, ?read, ?worked, ended = ?began.elapsed(), "a turn was long");
             }
         }
     }
 
-    /// Finishes the raft snapshot that has been written, and begins the next one if it is due.
-    fn advance_snapshot(&mut self) -> Result<(), Fatal> {
-        if let Some(writer) = self.snapshot_writer.take_if(|writer| writer.is_finished()) {
-            let written = writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-            self.member.finish_snapshot(written)?;
+    /// Finishes the raft snapshots that have been written or loaded, and begins those that are due.
+    fn advance_snapshots(&mut self) -> Result<(), Fatal> {
+        if let Some(written) = join_if_finished(&mut self.snapshot_writer) {
+            self.member.finish_snapshot(written?)?;
         }
         if let Some(job) = self.member.begin_snapshot()? {
-            let writer = thread::Builder::new().name("snapshot".to_owned()).spawn(move || job.run());
-            let failed = |source| DiskError::new("start a thread for", "the snapshot", source);
-            self.snapshot_writer = Some(writer.map_err(failed)?);
+            self.snapshot_writer = Some(spawn_for_snapshot(move || job.run())?);
+        }
+        if let Some(loaded) = join_if_finished(&mut self.snapshot_loader) {
+            self.member.finish_install(loaded?);
+        }
+        if let Some(job) = self.member.begin_install() {
+            self.snapshot_loader = Some(spawn_for_snapshot(move || job.run())?);
         }
         Ok(())
     }
@@ -344,6 +356,10 @@ impl DriverState {
         if let Some(status) = outputs.status {
             self.status.send_replace(status);
         }
+        if !outputs.unused_states.is_empty() {
+            // If no thread can be started, the states are freed here.
+            drop(spawn_for_snapshot(move || drop(outputs.unused_states)));
+        }
     }
 
     fn answer(&self, about: About, reply: Reply) -> Answer {
@@ -382,6 +398,18 @@ impl DriverState {
             self.addresses.store(Arc::new(book));
         }
     }
+}
+
+fn spawn_for_snapshot<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<thread::JoinHandle<T>, DiskError> {
+    let spawned = thread::Builder::new().name("snapshot".to_owned()).spawn(work);
+    spawned.map_err(|source| DiskError::new("start a thread for", "the snapshot", source))
+}
+
+fn join_if_finished<T>(thread: &mut Option<thread::JoinHandle<T>>) -> Option<T> {
+    let finished = thread.take_if(|thread| thread.is_finished())?;
+    Some(finished.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
 }
 
 /// The clocks of this machine.

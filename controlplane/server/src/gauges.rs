@@ -25,6 +25,7 @@ pub(crate) fn describe() {
         "basalt_control_turn_seconds",
         "Time of one turn of the member, disk sync included"
     );
+    metrics::describe_gauge!("basalt_control_longest_turn_cpu_seconds", "CPU time of the longest turn");
     metrics::describe_counter!("basalt_control_inputs_refused_total", "Inputs that found the queue full");
     metrics::describe_counter!("basalt_control_missed_changes_total", "Changes that only the sweep found");
     metrics::describe_counter!("basalt_control_calls_denied_total", "Calls that the access table denied");

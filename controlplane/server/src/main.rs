@@ -10,6 +10,7 @@ mod balance;
 mod calls;
 mod config;
 mod cordon_gauges;
+mod cpu_meter;
 mod driver;
 mod edge;
 mod errors;

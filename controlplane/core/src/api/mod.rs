@@ -160,6 +160,9 @@ pub struct Outputs {
     pub introduced: bool,
     /// Number of missed changes that the leader's sweep has found and repaired.
     pub missed_changes: u64,
+    /// States that are no longer needed. Freeing a large one takes long, so the caller may do it on another
+    /// thread.
+    pub unused_states: Vec<basalt_model::State>,
 }
 
 /// Present status of a member.

@@ -1,28 +1,17 @@
 //! Dirty set of a session: the entries whose report may differ from the state. An id joins when its report or
 //! its record changes, and leaves only when both are equal. So a lost proposal is repeated.
 
-use super::{Phase, Session, Sessions};
+use super::{Session, Sessions};
 use crate::api::SessionId;
 use basalt_clock::mark;
-use basalt_model::{Change, NodeName, Report, State, VolumeId};
+use basalt_model::{Change, NodeName, State, VolumeId};
+use std::sync::Arc;
 
 impl Session {
-    /// Notes the entries in which a report differs from the reports before. Call it before it is merged.
-    pub(super) fn note_report(&mut self, state: &State, report: &Report) {
-        if self.phase != Phase::Synced {
-            self.differing.extend(state.ids_on(&self.hello.node));
-        }
-        let changed = report.volumes.iter().filter(|(id, seen)| self.volumes.get(*id) != Some(*seen));
-        let gone = self.volumes.keys().filter(|id| report.full && !report.volumes.contains_key(*id));
-        self.differing.extend(changed.map(|(id, _)| id).chain(gone).copied());
-        let measured = report.space.iter().filter(|(id, space)| self.space.get(*id) != Some(*space));
-        self.differing.extend(measured.map(|(id, _)| *id));
-    }
-
     /// Returns true if the state lacks the report or the space of a replica.
     fn differs(&self, state: &State, id: VolumeId) -> bool {
         let node = &self.hello.node;
-        state.last_report(node, id) != self.volumes.get(&id)
+        state.last_report(node, id) != self.volumes.get(&id).map(Arc::as_ref)
             || self.space.get(&id).is_some_and(|space| state.last_space(node, id) != Some(*space))
     }
 }
@@ -33,7 +22,7 @@ impl Sessions {
         for change in changes {
             let (Change::Volume(id) | Change::Snapshot(id)) = change else { continue };
             for name in nodes_of(state, *id) {
-                if let Some(session) = self.of_node(name).filter(|session| session.phase == Phase::Synced) {
+                if let Some(session) = self.of_node(name).filter(|session| session.reported.is_some()) {
                     session.differing.insert(*id);
                 }
             }
@@ -45,7 +34,8 @@ impl Sessions {
     pub(super) fn repair_differing(&mut self, state: &State, id: VolumeId) -> Vec<NodeName> {
         let mut missed = Vec::new();
         for name in nodes_of(state, id) {
-            if let Some(session) = self.of_node(name).filter(|session| session.phase == Phase::Synced)
+            if let Some(session) = self.of_node(name).filter(|session| session.reported.is_some())
+                && !session.deferred.contains(&id)
                 && session.differs(state, id)
                 && session.differing.insert(id)
             {
@@ -56,18 +46,30 @@ impl Sessions {
         missed
     }
 
-    /// Drops the ids whose report equals the state's.
+    /// Drops the ids whose report equals the state's. Deferred ids return if they have changed, or if the
+    /// pacer asks for them.
     pub(super) fn narrow_differing(&mut self, state: &State, id: SessionId) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         let mut differing = std::mem::take(&mut session.differing);
+        if self.pacer.wants_deferred(state, &session.hello.node) {
+            differing.append(&mut session.deferred);
+        }
         differing.retain(|id| {
             mark!("report-entry-compared");
+            session.deferred.remove(id);
+            if let Some((own, known)) =
+                session.volumes.get_mut(id).zip(state.shared_report(&session.hello.node, *id))
+                && own == known
+            {
+                // The leader would otherwise hold each report twice.
+                own.clone_from(known);
+            }
             session.differs(state, *id)
         });
         debug_assert!(
-            state
-                .ids_on(&session.hello.node)
-                .all(|id| differing.contains(&id) || !session.differs(state, id)),
+            state.ids_on(&session.hello.node).all(|id| differing.contains(&id)
+                || session.deferred.contains(&id)
+                || !session.differs(state, id)),
             "a difference in the report of {} was missed",
             session.hello.node
         );

@@ -8,21 +8,18 @@ use basalt_model::{Change, Report, State, VolumeId};
 impl Sessions {
     /// Lists the ids of a report, and drops its entries about replicas that the node does not have.
     pub(super) fn list(&mut self, state: &State, session_id: SessionId, report: &mut Report) {
-        let Some(session) = self.sessions.get_mut(&session_id) else { return };
-        let mut keeps = |id: VolumeId| {
-            if session.listed.contains(&id) {
-                return true;
-            }
+        let Some(session) = self.sessions.get(&session_id) else { return };
+        let mut lists = |id: VolumeId| {
             let is_ours = state.has_replica(&session.hello.node, id);
             if is_ours {
-                session.listed.insert(id);
                 self.reporters.insert((id, session_id));
             }
             is_ours
         };
-        report.volumes.retain(|id, _| keeps(*id));
-        report.space.retain(|id, _| keeps(*id));
-        report.reservations.retain(|id, _| keeps(*id));
+        // An id that the session or this report has a volume for is listed already.
+        report.volumes.retain(|id, _| session.volumes.contains_key(id) || lists(*id));
+        report.space.retain(|id, _| report.volumes.contains_key(id) || lists(*id));
+        report.reservations.retain(|id, _| lists(*id));
     }
 
     /// Drops the reports about the replicas that a command has removed. They would be stale if a replica
@@ -40,7 +37,7 @@ impl Sessions {
                 let Some(session) = self.sessions.get_mut(&session_id) else { continue };
                 if is_removed || !state.has_replica(&session.hello.node, id) {
                     self.reporters.remove(&(id, session_id));
-                    session.listed.remove(&id);
+                    session.deferred.remove(&id);
                     session.volumes.remove(&id);
                     session.space.remove(&id);
                     session.reservations.remove(&id);

@@ -1,19 +1,35 @@
 //! Messages that the leader pushes to a daemon: the welcome, data keys and desired states.
 
 use super::Phase;
-use crate::api::{SessionId, ToNode, Welcome};
+use crate::api::{Hello, SessionId, ToNode, Welcome};
 use crate::member::Member;
 use basalt_desired::Delta;
-use basalt_model::NodeName;
+use basalt_model::{NodeName, State};
 use basalt_raft::Disk;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// Longest time for which a first report that has not come holds up the welcomes of other daemons.
+const EXPECTED_FOR: Duration = Duration::from_secs(2);
 
 impl<D: Disk> Member<D> {
-    pub(super) fn welcome(&mut self, id: SessionId) {
+    /// Welcomes a daemon and returns true, unless too many first reports are on their way.
+    ///
+    /// A daemon answers its welcome with a whole report, and its heartbeats queue behind that. With the
+    /// reports of a large cluster at once, sessions would time out, and their daemons would send the reports
+    /// again.
+    pub(super) fn welcome(&mut self, id: SessionId) -> bool {
+        let expected: usize = self.sessions.expected.values().map(|(_, entries)| entries).sum();
         let (Some(cluster), Some(session)) = (self.state.cluster(), self.sessions.sessions.get_mut(&id))
         else {
-            return;
+            return false;
         };
+        if expected >= self.config.limits.first_entries {
+            self.sessions.unwelcomed.insert(id);
+            return false;
+        }
+        self.sessions.unwelcomed.remove(&id);
+        self.sessions.expected.insert(id, (self.now.monotonic, self.state.count_on(&session.hello.node)));
         session.phase = Phase::Welcomed;
         let welcome = Welcome {
             cluster,
@@ -23,6 +39,31 @@ impl<D: Disk> Member<D> {
             timeout: self.config.timing.node_timeout,
         };
         self.outputs.nodes.push((id, ToNode::Welcome(welcome)));
+        true
+    }
+
+    /// Welcomes the daemons that wait, as far as there is room. Those that have missed a change go first.
+    ///
+    /// A daemon that waits too long dials again, so no node counts as absent meanwhile.
+    pub(super) fn welcome_waiting(&mut self) {
+        let (sessions, now) = (&mut self.sessions, self.now.monotonic);
+        sessions.expected.retain(|_, (since, _)| now.since(*since) < EXPECTED_FOR);
+        let mut waiting = Vec::new();
+        for id in &sessions.unwelcomed {
+            let Some(session) = sessions.sessions.get_mut(id) else { continue };
+            session.last_heard = now;
+            waiting.push((is_current(&self.state, &session.hello), *id));
+        }
+        if !waiting.is_empty() {
+            sessions.absent.clear();
+        }
+        waiting.sort_unstable();
+        for (_, id) in waiting {
+            if !self.welcome(id) {
+                break;
+            }
+            self.sessions.dirty.insert(id);
+        }
     }
 
     /// Sends the node's data keys if they have changed. They go first, so that a volume is not locked for a
@@ -38,20 +79,23 @@ impl<D: Disk> Member<D> {
 
     /// Renews the budget for first desired states, and spends it on the sessions that wait. Daemons that have
     /// missed a change go first, since it may be a failover. The wait does not count as a node's absence.
+    ///
+    /// Sessions that were admitted and not yet reconciled keep their part of the budget.
     pub(super) fn admit_waiting(&mut self) {
-        self.sessions.first_entries = 0;
+        let sessions = &mut self.sessions;
+        sessions.first_entries = 0;
         let mut waiting = Vec::new();
-        for id in &self.sessions.waiting {
-            let Some(hello) = self.sessions.sessions.get(id).map(|session| &session.hello) else { continue };
-            self.sessions.absent.remove(&hello.node);
-            let node = self.state.nodes().get(&hello.node);
-            let is_current = node.is_some_and(|node| hello.revision >= node.desired);
-            waiting.push((is_current, *id));
+        for (id, is_admitted) in &sessions.waiting {
+            let Some(hello) = sessions.sessions.get(id).map(|session| &session.hello) else { continue };
+            sessions.absent.remove(&hello.node);
+            waiting.push((!is_admitted, is_current(&self.state, hello), *id, &hello.node));
         }
         waiting.sort_unstable();
-        for (_, id) in waiting {
-            if self.sessions.first_entries < self.config.limits.first_entries {
-                self.reconcile_session(id);
+        for (.., id, node) in waiting {
+            if sessions.first_entries < self.config.limits.first_entries {
+                sessions.first_entries += self.state.count_on(node);
+                sessions.waiting.insert(id, true);
+                sessions.dirty.insert(id);
             }
         }
     }
@@ -66,13 +110,12 @@ impl<D: Disk> Member<D> {
             return;
         }
         let is_first = session.pushed.is_none();
-        if is_first {
+        if is_first && self.sessions.waiting.remove(&id) != Some(true) {
             if self.sessions.first_entries >= self.config.limits.first_entries {
-                self.sessions.waiting.insert(id);
+                self.sessions.waiting.insert(id, false);
                 return;
             }
-            self.sessions.waiting.remove(&id);
-            self.sessions.first_entries += self.state.ids_on(name).count();
+            self.sessions.first_entries += self.state.count_on(name);
         }
         let (term, sent) = (self.group.status().term, &mut self.sessions.sent);
         let message = if is_first || !session.hello.features.contains(Delta::FEATURE) {
@@ -85,4 +128,9 @@ impl<D: Disk> Member<D> {
             self.outputs.nodes.push((id, message));
         }
     }
+}
+
+/// Returns true if a daemon has missed no change of its desired state.
+fn is_current(state: &State, hello: &Hello) -> bool {
+    state.nodes().get(&hello.node).is_some_and(|node| hello.revision >= node.desired)
 }

@@ -44,7 +44,7 @@ fn the_work_for_three_replicas_does_not_grow_with_the_entries_of_a_node() {
 }
 
 #[test]
-fn first_states_are_built_by_a_budget_and_urgent_ones_first() {
+fn daemons_are_admitted_by_a_budget_and_urgent_ones_first() {
     const NODES: u64 = 120;
     let mut rig = Rig::new(NODES, 0, 1);
     for number in 0..NODES {
@@ -65,18 +65,19 @@ fn first_states_are_built_by_a_budget_and_urgent_ones_first() {
         hello.revision = if number == NODES - 1 { Revision(0) } else { revision };
         world.say(1, number, NodeMessage::Hello(hello));
     }
-    let mut order = Vec::new();
+    let (mut order, mut welcomes) = (Vec::new(), 0);
     for _ in 0..7 * SECOND {
         let before = order.len();
         (0..NODES).for_each(|session| world.say(1, session, NodeMessage::Heartbeat));
         world.step();
         for (_, session, message) in std::mem::take(&mut world.to_nodes) {
+            welcomes += usize::from(matches!(message, ToNode::Welcome(_)));
             if let ToNode::Desired { desired, .. } = message {
                 order.push(session.0);
                 world.say(1, session.0, NodeMessage::Report(report(session, &desired, 1)));
             }
         }
-        assert!(order.len() <= before + 1, "{order:?}");
+        assert!(order.len() <= before + 1 && welcomes <= before + 1, "{welcomes}, {order:?}");
         assert!(world.members[&1].state().nodes().values().all(|node| node.liveness.is_live()));
     }
     assert_eq!((order.len() as u64, &order[..3]), (NODES, &[0, NODES - 1, 1][..]));

@@ -1,10 +1,12 @@
 //! Raft snapshots that are written while the member goes on.
 
 use crate::world::*;
-use basalt_core::SnapshotJob;
+use basalt_clock::fault::{record_marks, times_reached};
+use basalt_core::{InstallJob, SnapshotJob};
 use basalt_model::State;
 use basalt_raft::disk::MemoryFile;
 use basalt_raft::{CrashStyle, Disk};
+use std::time::Duration;
 
 fn add_nodes(world: &mut World, prefix: &str, count: usize) {
     for n in 0..count {
@@ -99,4 +101,83 @@ fn a_large_snapshot_is_due_when_the_log_has_grown_by_its_size() {
     // A small state has a snapshot every 40 entries. With a bound of one byte, every state counts as large.
     let (small, large) = (snapshots_taken(1 << 30), snapshots_taken(1));
     assert!(small >= 7 && (1..=4).contains(&large), "{small} and {large} snapshots");
+}
+
+/// Returns a cluster of three with a follower that is so far behind that it needs the leader's snapshot.
+fn with_straggler(seed: u64) -> (World, u64) {
+    let mut world = World::new(seed, 3);
+    for id in 1..=3 {
+        world.configs.get_mut(&id).unwrap().limits.chunk_bytes = 16 << 10;
+        restart(&mut world, id, CrashStyle::KeepAll);
+    }
+    world.wait_settled(3);
+    let id = world.leader().unwrap() % 3 + 1;
+    world.cut_off.insert(id);
+    add_nodes(&mut world, "n", 150);
+    world.cut_off.clear();
+    (world, id)
+}
+
+fn await_install(world: &mut World, id: u64) -> InstallJob<MemoryFile> {
+    world.slow_installs.insert(id);
+    let steps = (0..5_000).map(|_| {
+        world.step();
+        world.members.get_mut(&id).unwrap().begin_install()
+    });
+    steps.flatten().next().expect("a snapshot arrives")
+}
+
+#[test]
+fn the_leaders_snapshot_is_decoded_outside_the_turns_and_is_not_sent_again_meanwhile() {
+    let (mut world, id) = with_straggler(5);
+    let job = await_install(&mut world, id);
+    record_marks();
+    world.run(Duration::from_secs(30));
+    assert!(world.members[&id].state().nodes().is_empty());
+    world.members.get_mut(&id).unwrap().finish_install(job.run().unwrap());
+    world.wait_settled(3);
+    assert_eq!((world.members[&id].state().nodes().len(), times_reached("snapshot-sent")), (150, 0));
+    restart(&mut world, id, CrashStyle::LoseAll);
+    assert!(world.members[&id].state().nodes().len() > 100);
+}
+
+#[test]
+fn a_crash_while_the_leaders_snapshot_is_decoded_loses_nothing() {
+    let (mut world, id) = with_straggler(6);
+    await_install(&mut world, id).run().unwrap();
+    restart(&mut world, id, CrashStyle::KeepAll);
+    world.slow_installs.clear();
+    world.wait_settled(3);
+    assert_eq!(world.members[&id].state().nodes().len(), 150);
+}
+
+#[test]
+fn a_follower_catches_up_from_entries_that_are_only_on_the_leaders_disk() {
+    let mut world = World::new(7, 3);
+    world.wait_settled(3);
+    let id = world.leader().unwrap() % 3 + 1;
+    world.slow_snapshots.extend(1..=3);
+    world.cut_off.insert(id);
+    add_nodes(&mut world, "n", 200);
+    world.cut_off.clear();
+    record_marks();
+    world.wait_settled(3);
+    assert!(times_reached("log-entry-read") > 0 && times_reached("snapshot-sent") == 0);
+    assert_eq!(world.members[&id].state().nodes().len(), 200);
+}
+
+#[test]
+fn turns_that_end_after_one_entry_apply_a_backlog() {
+    let mut world = World::new(8, 3);
+    world.has_short_turns = true;
+    world.wait_settled(3);
+    world.slow_snapshots.extend(1..=3);
+    add_nodes(&mut world, "n", 50);
+    let id = world.leader().unwrap() % 3 + 1;
+    restart(&mut world, id, CrashStyle::KeepAll);
+    let before = world.members[&id].status().applied;
+    world.step();
+    assert!(world.members[&id].status().applied == before + 1 && world.members[&id].has_work());
+    world.wait_settled(3);
+    assert_eq!(world.members[&id].state().nodes().len(), 50);
 }

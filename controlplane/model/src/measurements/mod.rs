@@ -89,25 +89,35 @@ impl MeasurementPacer {
         self.turn.clone()
     }
 
-    /// Returns the part of a node's news that is to be proposed now.
+    /// Returns true if the next news of a node must hold its deferred measurements.
+    pub fn wants_deferred(&self, state: &State, node: &NodeName) -> bool {
+        self.turn.as_ref() == Some(node) || state.volumes().len() <= SMALL_CLUSTER_VOLUMES
+    }
+
+    /// Returns the part of a node's news that is to be proposed now, and adds the replicas whose measurements
+    /// it leaves out to `deferred`.
     ///
-    /// `news` comes from [`State::report_to_propose`], and must hold all that the state lacks: a deferred
-    /// measurement that it leaves out counts as committed.
+    /// `news` comes from [`State::report_to_propose`]. It must hold all that the state lacks, except about
+    /// the replicas in `deferred`: any other measurement that it leaves out counts as committed.
     pub fn admit(
         &mut self,
         state: &State,
         now: Instant,
         node: &NodeName,
         news: Option<ReportNode>,
+        deferred: &mut BTreeSet<VolumeId>,
     ) -> Option<ReportNode> {
-        let before = self.backlogs.remove(node).unwrap_or_default();
+        let mut backlog = self.backlogs.remove(node).unwrap_or_default();
+        let is_compared = |(subject, part, _): &(Subject, Part, usize), _: &mut Deferred| {
+            *part == Part::Trash || !matches!(subject, Subject::Replica(id) if deferred.contains(id))
+        };
+        let before = Backlog { figures: backlog.figures.extract_if(.., is_compared).collect(), due_at: None };
         let has_turn = self.turn.take_if(|turn| *turn == *node).is_some();
-        let mut news = news?;
         if state.volumes().len() <= SMALL_CLUSTER_VOLUMES {
-            return Some(news);
+            return news;
         }
-        let (mut admitted, mut backlog) = (BTreeSet::new(), Backlog::default());
-        for (subject, part, difference) in differences(state, &news) {
+        let mut admitted = BTreeSet::new();
+        for (subject, part, difference) in news.iter().flat_map(|news| differences(state, news)) {
             match difference {
                 Difference::Fact => {
                     admitted.insert(subject);
@@ -115,11 +125,11 @@ impl MeasurementPacer {
                 Difference::Measurements(figures) => backlog.note(&before, now, subject, part, &figures),
             }
         }
-        if has_turn {
+        if has_turn && news.is_some() {
             let subjects = backlog.admit_due(now, &mut admitted);
             self.next_turn_at = Some(now + TURN_TIME_MIN.max(SUBJECT_TIME * subjects));
         }
-        let is_proposed = !admitted.is_empty() || !news.newer.is_empty();
+        let is_proposed = !admitted.is_empty() || news.as_ref().is_some_and(|news| !news.newer.is_empty());
         if is_proposed {
             // The room of a pool relates its use to its replicas, so its use is never the older of the two.
             admitted.insert(Subject::Node);
@@ -130,6 +140,8 @@ impl MeasurementPacer {
             self.backlogs.insert(node.clone(), backlog);
         }
         let is_admitted = |id: &VolumeId| admitted.contains(&Subject::Replica(*id));
+        let mut news = news?;
+        deferred.extend(news.volumes.keys().chain(news.space.keys()).filter(|id| !is_admitted(id)));
         news.volumes.retain(|id, _| is_admitted(id));
         news.space.retain(|id, _| is_admitted(id));
         news.trash.retain(|id, _| is_admitted(id));

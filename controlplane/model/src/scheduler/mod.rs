@@ -79,13 +79,15 @@ use basalt_clock::Random;
 use origins::PlannedCopies;
 use outage::OutageWatch;
 use rebuilds::Rebuild;
-use reviews::{ReviewQueues, SHARES};
+use reviews::{Priority, ReviewQueues, SHARES};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use timers::Timers;
 
 /// Most reviews in one call of [`Scheduler::decide`]. The rest stay queued for the next call.
 const REVIEWS_MAX: usize = 2_048;
+/// Most expired timers that one call of [`Scheduler::decide`] takes. The rest wait for the next call.
+const WAKEUPS_MAX: usize = 8_192;
 /// Most decisions in one raft command. Further volumes stay queued.
 const DECISIONS_MAX: usize = 512;
 /// Delay until a volume is reviewed again after a decision, which may have been dropped as stale or lost.
@@ -192,13 +194,10 @@ impl Scheduler {
     pub fn note_changes(&mut self, state: &State, changes: &[Change]) {
         for change in changes {
             match change {
-                Change::Cluster => {
-                    self.reviews
-                        .push_routine(state.volumes().keys().chain(state.snapshots().keys()).copied());
-                }
+                Change::Cluster => self.reviews.push_all(state),
                 Change::Node(node) => {
                     if self.nodes.note(state, node) {
-                        self.reviews.push_routine(state.ids_on(node));
+                        self.reviews.push_node(state, node, Priority::Routine);
                     }
                     self.pools.note(state, node);
                     self.queue_unlisted(state, node);
@@ -207,7 +206,7 @@ impl Scheduler {
                 }
                 Change::Volume(id) | Change::VolumeRemoved(id, _) => {
                     self.reviews.push_urgent(state, [*id]);
-                    self.reviews.push_routine(state.data.snapshots_of(*id).map(|snapshot| snapshot.id));
+                    self.reviews.push_routine(state.data.snapshot_ids_of(*id));
                 }
                 Change::Snapshot(id) | Change::SnapshotRemoved(id, _) => {
                     self.reviews.push_routine([*id]);
@@ -234,9 +233,9 @@ impl Scheduler {
     pub fn set_responsive(&mut self, state: &State, node: &NodeName, responsive: bool) {
         if responsive && !self.responsive.contains(node) {
             self.responsive.insert(node.clone());
-            self.reviews.push_routine(state.ids_on(node));
+            self.reviews.push_node(state, node, Priority::Routine);
         } else if !responsive && self.responsive.remove(node) {
-            self.reviews.push_urgent(state, state.ids_on(node));
+            self.reviews.push_node(state, node, Priority::Urgent);
         }
     }
 
@@ -262,16 +261,41 @@ impl Scheduler {
         reserved: BTreeMap<Placement, CommittedSpace>,
         random: &mut dyn Random,
     ) -> Vec<Decision> {
-        while let Some((_, id)) = self.wakeups.first().filter(|(due, _)| *due <= now) {
+        self.decide_within(state, now, reserved, random, &|| 0)
+    }
+
+    /// Lets routine reviews wait, or go on. While a new leader admits its daemons, each admission would
+    /// repeat the reviews of the node's volumes and snapshots.
+    pub fn hold_routine(&mut self, holds: bool) {
+        self.reviews.holds_routine = holds;
+    }
+
+    /// Same as [`Self::decide`], within the caller's time. `percent_spent` tells how much of it has passed.
+    /// The first review is always run.
+    pub fn decide_within(
+        &mut self,
+        state: &State,
+        now: Duration,
+        reserved: BTreeMap<Placement, CommittedSpace>,
+        random: &mut dyn Random,
+        percent_spent: &dyn Fn() -> usize,
+    ) -> Vec<Decision> {
+        for _ in 0..WAKEUPS_MAX {
+            let Some((_, id)) = self.wakeups.first().filter(|(due, _)| *due <= now) else { break };
             self.reviews.push_urgent(state, [*id]);
             self.wakeups.pop_first();
         }
-        self.reviews.push_routine(self.outages.update(state, now).flat_map(|node| state.ids_on(node)));
+        self.outages
+            .update(state, now)
+            .for_each(|node| self.reviews.push_node(state, node, Priority::Routine));
+        self.reviews.begin_round(state);
         let mut batch = Batch { reserved, ..Batch::default() };
         let mut decisions = Vec::new();
         for reviewed in 0..REVIEWS_MAX {
             let spent = (reviewed * SHARES / REVIEWS_MAX).max(decisions.len() * SHARES / DECISIONS_MAX);
-            let Some(id) = self.reviews.pop(spent) else { break };
+            let timed = if reviewed == 0 { 0 } else { percent_spent().saturating_mul(SHARES) / 100 };
+            let next = (timed < SHARES).then(|| self.reviews.pop(spent.max(timed)));
+            let Some(id) = next.flatten() else { break };
             basalt_clock::mark!("dataset-reviewed");
             self.rekeys.note(state, id);
             let steps = self.review(state, id, now, &mut batch, random);

@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Number of equal shares of a round. The last is reserved for routine reviews, and the one before it for
 /// urgent ones.
 pub(super) const SHARES: usize = 8;
+/// Ids that a round queues for nodes, after which further nodes wait for the next round.
+const NODE_IDS_MAX: usize = 4_096;
 
 /// Review queues. An id may be in several, and is reviewed once, at its highest priority.
 #[derive(Debug, Default)]
@@ -24,6 +26,17 @@ pub(super) struct ReviewQueues {
     /// Volumes that have changed, or whose timer has expired. Their hosts may be waiting.
     urgent: BTreeSet<VolumeId>,
     routine: BTreeSet<VolumeId>,
+    /// True while routine reviews wait.
+    pub(super) holds_routine: bool,
+    /// Nodes whose volumes and snapshots have yet to be queued, those for urgent reviews first.
+    nodes: BTreeSet<(Priority, NodeName)>,
+}
+
+/// Priority of the reviews of a node's volumes and snapshots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Priority {
+    Urgent,
+    Routine,
 }
 
 impl ReviewQueues {
@@ -46,8 +59,36 @@ impl ReviewQueues {
         self.routine.extend(ids);
     }
 
+    /// Queues every volume and snapshot. A set is built from all ids at once much faster than id by id.
+    pub(super) fn push_all(&mut self, state: &State) {
+        self.routine.append(&mut state.volumes().keys().chain(state.snapshots().keys()).copied().collect());
+    }
+
+    /// Queues the volumes and snapshots on a node, in one of the next rounds. A zone has too many for one.
+    pub(super) fn push_node(&mut self, state: &State, node: &NodeName, priority: Priority) {
+        self.nodes.extend((state.data.count_on(node) > 0).then(|| (priority, node.clone())));
+    }
+
+    /// Queues the volumes and snapshots of the next nodes.
+    pub(super) fn begin_round(&mut self, state: &State) {
+        let mut ids = 0;
+        while ids < NODE_IDS_MAX
+            && let Some((priority, node)) = self.nodes.pop_first()
+        {
+            ids += state.data.count_on(&node);
+            if priority == Priority::Urgent {
+                // No host waits for a snapshot.
+                self.push_urgent(state, state.volumes_on(&node).map(|volume| volume.id));
+            }
+            self.push_routine(state.ids_on(&node));
+        }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
-        self.failovers.is_empty() && self.urgent.is_empty() && self.routine.is_empty()
+        self.nodes.is_empty()
+            && self.failovers.is_empty()
+            && self.urgent.is_empty()
+            && self.routine.is_empty()
     }
 
     /// Takes the next id to review. `spent` is the number of shares that the round has used up.
@@ -84,6 +125,9 @@ impl ReviewQueues {
     }
 
     fn pop_routine(&mut self) -> Option<VolumeId> {
+        if self.holds_routine {
+            return None;
+        }
         std::iter::from_fn(|| self.routine.pop_first())
             .find(|id| !self.failed_nodes.contains_key(id) && !self.urgent.contains(id))
     }

@@ -92,7 +92,13 @@ impl Disk for DirectoryDisk {
     }
 
     fn remove(&mut self, name: &str) -> Result<(), DiskError> {
-        std::fs::remove_file(self.path.join(name)).map_err(self.error("remove", name))
+        // The kernel frees a file's pages and blocks when it is closed last, which takes long for a large
+        // one. If no thread can be started, the file is closed here.
+        let path = self.path.join(name);
+        let open = File::open(&path);
+        std::fs::remove_file(path).map_err(self.error("remove", name))?;
+        drop(std::thread::Builder::new().name("remove".to_owned()).spawn(move || drop(open)));
+        Ok(())
     }
 
     fn sync_directory(&mut self) -> Result<(), DiskError> {

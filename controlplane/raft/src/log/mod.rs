@@ -1,5 +1,6 @@
 //! The durable log of a member: entries, hard state and snapshots on a [`Disk`].
 
+mod entries;
 mod identity;
 mod record;
 mod recovery;
@@ -10,7 +11,7 @@ mod tests;
 
 pub use identity::Identity;
 pub(crate) use record::{RunningCrc, crc};
-pub use snapshot::{PendingSnapshot, Snapshot, SnapshotHeader, WrittenSnapshot};
+pub use snapshot::{PendingSnapshot, ReceivedSnapshot, Snapshot, SnapshotHeader, WrittenSnapshot};
 
 use crate::convert::{entry_from_raft, membership_from_raft, membership_to_raft};
 use crate::disk::{Disk, DiskFile};
@@ -18,11 +19,15 @@ use crate::error::LogError;
 use crate::message::{LogEntry, Membership};
 use basalt_clock::{mark, planted};
 use basalt_model::{ClusterId, DiskId, MemberId};
+use entries::{Entries, Place};
 use raft::eraftpb::{ConfState, Entry};
 use record::{HardState, Record, SEGMENT_HEADER};
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// Size of the applied entries that stay in memory, in segments. Older ones are read from the disk.
+const HELD_SEGMENTS: u64 = 2;
 
 /// A segment of the log on the disk.
 #[derive(Debug)]
@@ -55,13 +60,13 @@ pub struct Log<D: Disk> {
     /// All segments, oldest first; the last one is the writer's.
     segments: Vec<Segment>,
     writer: Writer<D::File>,
+    /// Files of the segments before the writer's, by their sequence numbers.
+    finished: BTreeMap<u64, D::File>,
     pending: Vec<Record>,
     hard: HardState,
     /// The membership after the last entry that was applied.
     membership: ConfState,
-    /// Index and term of the entry before the first one.
-    before: (u64, u64),
-    entries: VecDeque<Entry>,
+    entries: Entries,
     snapshot: Option<SnapshotHeader>,
     /// Set when a transfer could not read the newest snapshot. It is not sent again, and a new one is due.
     is_unreadable: bool,
@@ -139,9 +144,9 @@ impl<D: Disk> Log<D> {
         self.sync()
     }
 
-    /// The entries after an index, in order, committed or not; for a recovery.
+    /// The entries after an index, committed or not; for the recovery of a log that was just opened.
     pub fn entries_after(&self, index: u64) -> Vec<LogEntry> {
-        self.entries.iter().filter(|entry| entry.index > index).map(entry_from_raft).collect()
+        self.entries.held().filter(|entry| entry.index > index).map(entry_from_raft).collect()
     }
 
     /// Restarts the log from a state at a later index and term, with a new membership; for a recovery.
@@ -162,12 +167,17 @@ impl<D: Disk> Log<D> {
     /// crash before leaves either the old log or the snapshot.
     fn install(&mut self, snapshot: Snapshot) -> Result<(), LogError> {
         let header = snapshot::store(&mut self.disk, &snapshot)?;
-        let (index, term) = (snapshot.index, snapshot.term);
+        self.reset(header);
+        Ok(())
+    }
+
+    /// Restarts the log after a snapshot whose file is durable.
+    fn reset(&mut self, header: SnapshotHeader) {
+        let (index, term) = (header.index, header.term);
         self.pending.clear();
         self.pending.push(Record::Reset { index, term });
-        self.entries.clear();
-        self.before = (index, term);
-        self.membership = membership_to_raft(&snapshot.membership);
+        self.entries = Entries::after((index, term));
+        self.membership = membership_to_raft(&header.membership);
         self.snapshot = Some(header);
         self.is_unreadable = false;
         self.bytes_since_snapshot = 0;
@@ -175,26 +185,17 @@ impl<D: Disk> Log<D> {
         self.hard.term = self.hard.term.max(term);
         self.pending.push(Record::HardState(self.hard));
         mark!("raft-log-reset");
-        Ok(())
     }
 
     /// Appends entries; those that were at or above the first one's index are replaced.
     fn append(&mut self, entries: Vec<Entry>) {
         for entry in entries {
-            let keep = entry.index.checked_sub(self.before.0 + 1);
-            let keep = keep.and_then(|keep| usize::try_from(keep).ok()).unwrap_or(0);
-            assert!(
-                entry.index > self.before.0 && keep <= self.entries.len(),
-                "a hole in the log at {}",
-                entry.index
-            );
-            if keep < self.entries.len() {
+            if entry.index <= self.last().0 {
                 mark!("log-suffix-replaced");
             }
-            self.entries.truncate(keep);
             self.bytes_since_snapshot += entry_bytes(&entry.data);
             self.pending.push(Record::Entry(entry_from_raft(&entry)));
-            self.entries.push_back(entry);
+            self.entries.push(entry, None);
         }
     }
 
@@ -234,7 +235,34 @@ impl<D: Disk> Log<D> {
         self.sync()
     }
 
-    /// Installs a snapshot that another member sent, durably.
+    /// Begins the file of a snapshot that another member sends. It replaces any earlier such file.
+    pub(crate) fn begin_receiving(
+        &mut self,
+        index: u64,
+        term: u64,
+        membership: Membership,
+    ) -> Result<ReceivedSnapshot<D::File>, LogError> {
+        snapshot::begin_receiving(&mut self.disk, index, term, membership)
+    }
+
+    /// Installs the snapshot that was received, durably.
+    pub(crate) fn install_received(&mut self, written: WrittenSnapshot) -> Result<(), LogError> {
+        snapshot::adopt_received(&mut self.disk, &written)?;
+        self.reset(written.0);
+        self.sync()
+    }
+
+    /// Removes the file of a snapshot that was received, or a part of it.
+    pub(crate) fn discard_received(&mut self) -> Result<(), LogError> {
+        snapshot::discard_received(&mut self.disk)
+    }
+
+    /// Frees the memory of old entries. The raft library reads applied ones only to send them.
+    pub(crate) fn note_applied(&mut self, index: u64) {
+        self.entries.evict(index, self.segment_bytes.saturating_mul(HELD_SEGMENTS));
+    }
+
+    /// Installs a snapshot whose state is in memory, durably.
     pub(crate) fn install_snapshot(&mut self, snapshot: Snapshot) -> Result<(), LogError> {
         self.install(snapshot)?;
         self.sync()
@@ -279,8 +307,11 @@ impl<D: Disk> Log<D> {
         let mut bytes = Vec::new();
         let Writer { sequence, length, synced, .. } = self.writer;
         for record in &self.pending {
+            let start = bytes.len();
             record.emit(&mut bytes, sequence, length, synced);
             if let (Record::Entry(entry), Some(segment)) = (record, self.segments.last_mut()) {
+                let place = Place { sequence, offset: length + start as u64, length: bytes.len() - start };
+                self.entries.set_place(entry.index, place);
                 segment.last_index = segment.last_index.max(entry.index);
             }
         }
@@ -293,7 +324,9 @@ impl<D: Disk> Log<D> {
     /// Begins a new segment.
     fn roll(&mut self) -> Result<(), LogError> {
         let sequence = self.writer.sequence + 1;
-        self.writer = create_segment(&mut self.disk, sequence, self.hard)?;
+        let next = create_segment(&mut self.disk, sequence, self.hard)?;
+        let finished = std::mem::replace(&mut self.writer, next);
+        self.finished.insert(finished.sequence, finished.file);
         self.segments.push(Segment { sequence, last_index: 0 });
         mark!("segment-rolled");
         Ok(())
@@ -327,15 +360,12 @@ impl<D: Disk> Log<D> {
 
     /// Drops entries up to `index`, in memory and, by whole segments, on the disk.
     fn compact(&mut self, index: u64) -> Result<(), LogError> {
-        while self.before.0 < index
-            && let Some(entry) = self.entries.pop_front()
-        {
-            self.before = (entry.index, entry.term);
-        }
+        self.entries.compact(index);
         let last = self.segments.len() - 1;
         let removable =
             self.segments[..last].iter().take_while(|segment| segment.last_index <= index).count();
         for segment in self.segments.drain(..removable) {
+            self.finished.remove(&segment.sequence);
             self.disk.remove(&segment_name(segment.sequence))?;
             mark!("segment-removed");
         }
@@ -344,7 +374,7 @@ impl<D: Disk> Log<D> {
 
     /// Index and term of the last entry.
     pub fn last(&self) -> (u64, u64) {
-        self.entries.back().map_or(self.before, |entry| (entry.index, entry.term))
+        self.entries.last()
     }
 }
 

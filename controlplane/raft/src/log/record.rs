@@ -188,7 +188,12 @@ pub(crate) struct Parsed {
 
 /// The record at `offset` of a segment; `None` when there is none that verifies.
 pub(crate) fn parse_record(segment: &[u8], sequence: u64, offset: usize) -> Option<Parsed> {
-    let mut reader = Reader(segment.get(offset..)?);
+    parse_part(segment.get(offset..)?, sequence, offset)
+}
+
+/// Same as [`parse_record`], for the part of a segment that begins at `offset`.
+pub(crate) fn parse_part(part: &[u8], sequence: u64, offset: usize) -> Option<Parsed> {
+    let mut reader = Reader(part);
     if reader.take(4)? != RECORD_MAGIC {
         return None;
     }

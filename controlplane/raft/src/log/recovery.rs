@@ -1,5 +1,6 @@
 //! Recovery of the log at start, after a stop or a crash.
 
+use super::entries::{Entries, Place};
 use super::identity::{self, Identity};
 use super::record::{self, HardState, Header, Record, SEGMENT_HEADER};
 use super::snapshot::{self, SnapshotHeader};
@@ -11,6 +12,7 @@ use crate::message::LogEntry;
 use basalt_clock::{mark, planted};
 use raft::eraftpb::ConfState;
 use std::cell::Cell;
+use std::collections::BTreeMap;
 
 /// Result of replaying the segments.
 #[derive(Debug, Default)]
@@ -19,6 +21,8 @@ struct Replay {
     /// Index and term of the entry before the first one, when a reset said so.
     reset: Option<(u64, u64)>,
     entries: Vec<LogEntry>,
+    /// Place of the last record of each index.
+    places: BTreeMap<u64, Place>,
     segments: Vec<Segment>,
     /// Segments whose removal a crash undid.
     leftovers: Vec<u64>,
@@ -73,7 +77,12 @@ impl<D: Disk> Log<D> {
             segments.push(Segment { sequence: writer.sequence, last_index: 0 });
         }
         let bytes_since_snapshot = replay_bytes(&replay.entries, snapshot.as_ref());
+        let mut finished = BTreeMap::new();
+        for Segment { sequence, .. } in &segments[..segments.len() - 1] {
+            finished.insert(*sequence, disk.open(&segment_name(*sequence))?);
+        }
         Ok(Self {
+            finished,
             disk,
             identity,
             segment_bytes: config.segment_bytes,
@@ -84,14 +93,23 @@ impl<D: Disk> Log<D> {
             membership: snapshot
                 .as_ref()
                 .map_or_else(ConfState::default, |s| membership_to_raft(&s.membership)),
-            before,
-            entries: replay.entries.into_iter().map(entry_to_raft).collect(),
+            entries: placed(before, replay.entries, &replay.places),
             snapshot,
             is_unreadable: false,
             bytes_since_snapshot,
             wanted: Cell::new(false),
         })
     }
+}
+
+/// Returns the replayed entries with their places.
+fn placed(before: (u64, u64), replayed: Vec<LogEntry>, places: &BTreeMap<u64, Place>) -> Entries {
+    let mut entries = Entries::after(before);
+    for entry in replayed {
+        let place = places.get(&entry.index).copied();
+        entries.push(entry_to_raft(entry), place);
+    }
+    entries
 }
 
 /// Returns the size of the entries that follow the snapshot.
@@ -176,10 +194,11 @@ fn read_segment<D: Disk>(
     let mut at = SEGMENT_HEADER;
     let mut last_index = 0;
     while let Some(parsed) = record::parse_record(bytes, sequence, at) {
-        at = parsed.end;
         if let Record::Entry(entry) = &parsed.record {
             last_index = last_index.max(entry.index);
+            replay.places.insert(entry.index, Place { sequence, offset: at as u64, length: parsed.end - at });
         }
+        at = parsed.end;
         replay.take(parsed.record, &file, at)?;
     }
     if at < bytes.len() {

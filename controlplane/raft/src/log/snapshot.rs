@@ -5,11 +5,13 @@ use super::record::{DOCUMENT_HEADER, Reader, RunningCrc, crc, seal_head, unseal}
 use crate::disk::{Disk, DiskError, DiskFile, create_temporary, publish, read_all, temporary_name};
 use crate::error::LogError;
 use crate::message::Membership;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::sync::Arc;
 
 const MAGIC: [u8; 8] = *b"BSLTSNAP";
 const PREFIX: &str = "snapshot-";
+/// Name of the snapshot that is being received, without the ending of a temporary file.
+const RECEIVED: &str = "snapshot-received";
 /// Number of snapshots that are kept.
 const KEPT: usize = 2;
 /// Bytes of the encoded state that are gathered for one write.
@@ -65,6 +67,11 @@ impl SnapshotHeader {
         Ok(payload)
     }
 
+    /// Unwraps the error of a stream of the state.
+    fn disk_error(&self, error: io::Error) -> DiskError {
+        error.downcast::<DiskError>().unwrap_or_else(|source| DiskError::new("encode", &self.file(), source))
+    }
+
     /// Checks the CRC of the whole state as it was read.
     pub(crate) fn verify(&self, found: u32) -> Result<(), LogError> {
         if found == self.crc {
@@ -99,7 +106,7 @@ pub struct PendingSnapshot<F> {
 
 /// Snapshot whose temporary file is whole and synced.
 #[derive(Debug)]
-pub struct WrittenSnapshot(pub(super) SnapshotHeader);
+pub struct WrittenSnapshot(pub(crate) SnapshotHeader);
 
 impl<F: DiskFile> PendingSnapshot<F> {
     /// Streams the state that `encode` writes into the file, and syncs it. It touches only its own file, so
@@ -109,24 +116,70 @@ impl<F: DiskFile> PendingSnapshot<F> {
         encode: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<WrittenSnapshot, LogError> {
         let Self { header, file } = self;
-        let head = header.head()?;
-        let offset = (DOCUMENT_HEADER + head.len()) as u64;
-        let writer = StateWriter { file, offset, state: RunningCrc::new(), unsynced: 0 };
-        let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, writer);
+        let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, StateWriter::new(&header, file)?);
         let encoded = encode(&mut buffered).and_then(|()| buffered.flush());
-        let (StateWriter { mut file, state, .. }, _) = buffered.into_parts();
-        encoded.map_err(|error| {
-            let other = |source| DiskError::new("encode", &header.file(), source);
-            error.downcast::<DiskError>().unwrap_or_else(other)
-        })?;
-        // The beginning of the file holds length and checksum, so it is written last.
-        file.write_at(0, &seal_head(MAGIC, &head, &state))?;
-        file.sync()?;
-        Ok(WrittenSnapshot(SnapshotHeader { offset, length: state.length(), crc: state.crc(), ..header }))
+        let (mut writer, _) = buffered.into_parts();
+        encoded.map_err(|error| header.disk_error(error))?;
+        writer.seal(header)
+    }
+}
+
+/// Snapshot of another member, whose state goes into a temporary file as it arrives.
+#[derive(Debug)]
+pub struct ReceivedSnapshot<F> {
+    /// The header, without the offset, length and CRC of the state.
+    header: SnapshotHeader,
+    writer: StateWriter<F>,
+}
+
+impl<F: DiskFile> ReceivedSnapshot<F> {
+    /// The last log index that it covers.
+    pub fn index(&self) -> u64 {
+        self.header.index
+    }
+
+    /// Length and CRC of the state so far.
+    pub(crate) fn state(&self) -> &RunningCrc {
+        &self.writer.state
+    }
+
+    pub(crate) fn append(&mut self, bytes: &[u8]) -> Result<(), LogError> {
+        Ok(self.writer.write_all(bytes).map_err(|error| self.header.disk_error(error))?)
+    }
+
+    /// Makes the file durable, and streams its state through `decode`. It touches only its own file, so any
+    /// thread may call it. An error of the disk takes precedence over the result of `decode`.
+    pub fn load<T>(self, decode: impl FnOnce(&mut dyn Read) -> T) -> Result<(WrittenSnapshot, T), LogError> {
+        let Self { header, mut writer } = self;
+        let written = writer.seal(header)?;
+        let mut reader = StateReader { file: &writer.file, header: &written.0, state: RunningCrc::new() };
+        let decoded = decode(&mut reader);
+        io::copy(&mut reader, &mut io::sink()).map_err(|error| written.0.disk_error(error))?;
+        written.0.verify(reader.state.crc())?;
+        Ok((written, decoded))
+    }
+}
+
+/// Reader of the state in a snapshot's file. Each of its errors wraps a [`DiskError`].
+struct StateReader<'a, F> {
+    file: &'a F,
+    header: &'a SnapshotHeader,
+    state: RunningCrc,
+}
+
+impl<F: DiskFile> Read for StateReader<'_, F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let left = usize::try_from(self.header.length - self.state.length()).unwrap_or(usize::MAX);
+        let length = buffer.len().min(left);
+        let offset = self.header.offset + self.state.length();
+        self.file.read_at(offset, &mut buffer[..length]).map_err(io::Error::other)?;
+        self.state.update(&buffer[..length]);
+        Ok(length)
     }
 }
 
 /// Writer of the state into a snapshot's file. Each of its errors wraps a [`DiskError`].
+#[derive(Debug)]
 struct StateWriter<F> {
     file: F,
     /// Offset of the state in the file.
@@ -134,6 +187,26 @@ struct StateWriter<F> {
     state: RunningCrc,
     /// Bytes since the last sync.
     unsynced: usize,
+}
+
+impl<F: DiskFile> StateWriter<F> {
+    fn new(header: &SnapshotHeader, file: F) -> Result<Self, LogError> {
+        let offset = (DOCUMENT_HEADER + header.head()?.len()) as u64;
+        Ok(Self { file, offset, state: RunningCrc::new(), unsynced: 0 })
+    }
+
+    /// Completes the file, and syncs it. Its beginning holds length and checksum, and so is written last.
+    fn seal(&mut self, header: SnapshotHeader) -> Result<WrittenSnapshot, LogError> {
+        let Self { file, offset, state, .. } = self;
+        file.write_at(0, &seal_head(MAGIC, &header.head()?, state))?;
+        file.sync()?;
+        Ok(WrittenSnapshot(SnapshotHeader {
+            offset: *offset,
+            length: state.length(),
+            crc: state.crc(),
+            ..header
+        }))
+    }
 }
 
 impl<F: DiskFile> Write for StateWriter<F> {
@@ -210,6 +283,29 @@ pub(super) fn begin<D: Disk>(
     let header = SnapshotHeader { index, term, membership, offset: 0, length: 0, crc: 0 };
     let file = create_temporary(disk, &header.file())?;
     Ok(PendingSnapshot { header, file })
+}
+
+/// Creates the temporary file of a snapshot that another member sends.
+pub(super) fn begin_receiving<D: Disk>(
+    disk: &mut D,
+    index: u64,
+    term: u64,
+    membership: Membership,
+) -> Result<ReceivedSnapshot<D::File>, LogError> {
+    let header = SnapshotHeader { index, term, membership, offset: 0, length: 0, crc: 0 };
+    let writer = StateWriter::new(&header, create_temporary(disk, RECEIVED)?)?;
+    Ok(ReceivedSnapshot { header, writer })
+}
+
+/// Same as [`adopt`], for the snapshot that was received.
+pub(super) fn adopt_received<D: Disk>(disk: &mut D, written: &WrittenSnapshot) -> Result<(), LogError> {
+    disk.rename(&temporary_name(RECEIVED), &written.0.file())?;
+    disk.sync_directory()?;
+    remove_old(disk)
+}
+
+pub(super) fn discard_received<D: Disk>(disk: &mut D) -> Result<(), LogError> {
+    Ok(disk.remove(&temporary_name(RECEIVED))?)
 }
 
 /// Makes a written snapshot the newest, durably, then removes those that are not kept.

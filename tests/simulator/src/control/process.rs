@@ -3,7 +3,9 @@
 use crate::control::fuse::{Fuse, FusedDisk};
 use crate::control::world::Caller;
 use basalt_clock::{Instant, Random, SeededRandom};
-use basalt_core::{Config, Fatal, Member, NodeMessage, Now, Outputs, ReplyTo, SessionId, SnapshotJob};
+use basalt_core::{
+    Config, Fatal, InstallJob, Member, NodeMessage, Now, Outputs, ReplyTo, SessionId, SnapshotJob,
+};
 use basalt_model::{MemberId, Timestamp};
 use basalt_raft::{Disk, MemoryDisk, WrittenSnapshot};
 use basalt_reactor::sim::DriftingClock;
@@ -55,6 +57,8 @@ pub struct Running {
     replies: u64,
     /// Raft snapshot in progress, with the time of its next stage. A crash drops it.
     snapshot: Option<(Instant, SnapshotStage)>,
+    /// Snapshot of the leader that is being loaded, with the time at which that ends.
+    install: Option<(Instant, Box<InstallJob<<FusedDisk as Disk>::File>>)>,
 }
 
 /// Stage of a raft snapshot, which a real member writes on another thread.
@@ -87,6 +91,12 @@ impl Running {
         }
         if let Some(job) = self.member.begin_snapshot()? {
             self.snapshot = Some((world + stage_duration(random), SnapshotStage::Begun(Box::new(job))));
+        }
+        if let Some((_, job)) = self.install.take_if(|(due, _)| *due <= world) {
+            self.member.finish_install(job.run()?);
+        }
+        if let Some(job) = self.member.begin_install() {
+            self.install = Some((world + stage_duration(random), Box::new(job)));
         }
         Ok(outputs)
     }
@@ -141,6 +151,7 @@ impl Process {
             sessions: BTreeMap::new(),
             replies: 0,
             snapshot: None,
+            install: None,
         });
         Ok(())
     }

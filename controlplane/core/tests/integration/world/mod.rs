@@ -46,6 +46,10 @@ pub struct World {
     pub cut_off: BTreeSet<u64>,
     /// Members whose raft snapshots the test takes by hand.
     pub slow_snapshots: BTreeSet<u64>,
+    /// Members that load the leader's snapshot only when a test does it.
+    pub slow_installs: BTreeSet<u64>,
+    /// True if each turn ends as early as it may.
+    pub has_short_turns: bool,
     pub replies: BTreeMap<ReplyTo, Reply>,
     pub next_reply: u64,
     pub to_nodes: Vec<(u64, SessionId, ToNode)>,
@@ -73,6 +77,8 @@ impl World {
             events: BTreeMap::new(),
             hash: 0,
             wall_ahead: Duration::ZERO,
+            slow_installs: BTreeSet::new(),
+            has_short_turns: false,
         };
         for id in 1..=size {
             let start = if id == 1 {
@@ -145,11 +151,18 @@ impl World {
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             let member = self.members.get_mut(&id).unwrap();
             member.tick(now);
-            let outputs = member.take_outputs().unwrap_or_else(|error| panic!("member {id}: {error}"));
+            let (clock, step) = (std::cell::Cell::default(), SLICE * u32::from(self.has_short_turns));
+            let outputs = member.take_outputs_within(&|| clock.replace(step + clock.get()));
+            let outputs = outputs.unwrap_or_else(|error| panic!("member {id}: {error}"));
             if !self.slow_snapshots.contains(&id)
                 && let Some(job) = member.begin_snapshot().unwrap()
             {
                 member.finish_snapshot(job.run().unwrap()).unwrap();
+            }
+            if !self.slow_installs.contains(&id)
+                && let Some(job) = member.begin_install()
+            {
+                member.finish_install(job.run().unwrap());
             }
             self.take(id, outputs);
         }
