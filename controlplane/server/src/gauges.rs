@@ -46,37 +46,18 @@ pub(crate) fn collector(driver: Arc<OnceLock<Driver>>, data_dir: PathBuf) -> Col
         let (driver, data_dir) = (Arc::clone(&driver), data_dir.clone());
         Box::pin(async move {
             let Some(driver) = driver.get() else { return Exposition::default() };
+            // Only a view is taken on the member's thread: a volume has up to 17 series.
             let seen = driver.inspect(|state, status| {
-                let mut exposition = Exposition::default();
-                member(&mut exposition, status);
-                if status.role != Role::Leader {
-                    return (exposition, None, None);
-                }
-                cluster(&mut exposition, state);
-                nodes(&mut exposition, state);
-                crate::cordon_gauges::add(&mut exposition, state);
-                volume_phases(&mut exposition, state);
-                snapshots(&mut exposition, state);
-                orphans(&mut exposition, state);
-                let for_hosts = state.volumes().values().filter(|volume| is_for_hosts(volume));
-                (exposition, Some(for_hosts.cloned().collect::<Vec<_>>()), problem_gauges::prepare(state))
+                (status.clone(), (status.role == Role::Leader).then(|| state.clone()))
             });
-            let (mut exposition, copies, count) = seen.await.unwrap_or_default();
-            // A volume has up to 17 series. Formatting them would hold up the member's thread.
-            if let Some(copies) = copies {
-                let write = move || {
-                    volumes(&mut exposition, &copies);
-                    replicas(&mut exposition, &copies);
-                    integrity(&mut exposition, &copies, Clock::new().now().wall);
-                    exposition
-                };
-                exposition = tokio::task::spawn_blocking(write).await.unwrap_or_default();
-            }
-            if let Some(count) = count
-                && let Ok(counts) = tokio::task::spawn_blocking(count).await
-            {
-                counts.expose(&mut exposition);
-            }
+            let Ok((status, view)) = seen.await else { return Exposition::default() };
+            let write = move || {
+                let mut exposition = Exposition::default();
+                member(&mut exposition, &status);
+                view.iter().for_each(|state| records(&mut exposition, state));
+                exposition
+            };
+            let mut exposition = tokio::task::spawn_blocking(write).await.unwrap_or_default();
             let used = tokio::task::spawn_blocking(move || directory_bytes(&data_dir)).await;
             exposition
                 .family("basalt_control_disk_used_bytes", "Bytes of the log and the snapshots")
@@ -84,6 +65,23 @@ pub(crate) fn collector(driver: Arc<OnceLock<Driver>>, data_dir: PathBuf) -> Col
             exposition
         })
     })
+}
+
+/// Gauges that only the leader exports.
+fn records(exposition: &mut Exposition, state: &State) {
+    cluster(exposition, state);
+    nodes(exposition, state);
+    crate::cordon_gauges::add(exposition, state);
+    volume_phases(exposition, state);
+    snapshots(exposition, state);
+    orphans(exposition, state);
+    let for_hosts: Vec<_> = state.volumes().values().filter(|volume| is_for_hosts(volume)).collect();
+    volumes(exposition, &for_hosts);
+    replicas(exposition, &for_hosts);
+    integrity(exposition, &for_hosts, Clock::new().now().wall);
+    if let Some(counts) = problem_gauges::count(state) {
+        counts.expose(exposition);
+    }
 }
 
 fn member(exposition: &mut Exposition, status: &Status) {
@@ -159,7 +157,7 @@ fn volume_phases(exposition: &mut Exposition, state: &State) {
     by_phase(exposition, "basalt_volumes", "Volumes by phase", counts);
 }
 
-fn volumes(exposition: &mut Exposition, volumes: &[Volume]) {
+fn volumes(exposition: &mut Exposition, volumes: &[&Volume]) {
     let mut online = exposition.family("basalt_volume_online", "1 if the volume is served");
     for volume in volumes {
         let labels = [("volume", volume.name.as_str()), ("node", volume.placement.node.as_str())];
@@ -179,7 +177,7 @@ fn volumes(exposition: &mut Exposition, volumes: &[Volume]) {
     volume_info(exposition, volumes);
 }
 
-fn volume_info(exposition: &mut Exposition, volumes: &[Volume]) {
+fn volume_info(exposition: &mut Exposition, volumes: &[&Volume]) {
     let mut info = exposition
         .family("basalt_volume_info", "Always 1; tells its claim, and the id under which daemons count I/O");
     for volume in volumes {
@@ -195,7 +193,7 @@ fn volume_info(exposition: &mut Exposition, volumes: &[Volume]) {
 }
 
 /// Gauges of the volumes that have or want several replicas.
-fn replicas(exposition: &mut Exposition, volumes: &[Volume]) {
+fn replicas(exposition: &mut Exposition, volumes: &[&Volume]) {
     type Value = fn(&Volume) -> f64;
     let families: [(&'static str, &'static str, Value); 4] = [
         ("basalt_volume_replicas_wanted", "Replicas that are asked for", |volume| {
@@ -223,7 +221,7 @@ fn replicas(exposition: &mut Exposition, volumes: &[Volume]) {
 }
 
 /// Gauges of the volumes with checksums. They include the snapshots.
-fn integrity(exposition: &mut Exposition, volumes: &[Volume], now: Timestamp) {
+fn integrity(exposition: &mut Exposition, volumes: &[&Volume], now: Timestamp) {
     let mut gauge = |name, help, value: &dyn Fn(&Integrity) -> f64| {
         let mut family = exposition.family(name, help);
         for volume in volumes {
@@ -333,7 +331,7 @@ mod tests {
         ] {
             let volume = Volume { claim_record: record.map(Into::into), ..Volume::default() };
             let mut exposition = Exposition::default();
-            volume_info(&mut exposition, &[volume]);
+            volume_info(&mut exposition, &[&volume]);
             let text = exposition.as_str();
             assert!(text.ends_with(&format!(",claim=\"{claim}\"}} 1\n")), "{text}");
         }
