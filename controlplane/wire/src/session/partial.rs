@@ -9,7 +9,7 @@ use super::encode_report;
 pub const FEATURE: &str = "partial-reports";
 /// Heartbeats after a partial report until a whole one is due. The leader drops the entries of volumes that
 /// it does not place on the node, and may place one there again.
-const WHOLE_AFTER_HEARTBEATS: u32 = 60;
+pub const WHOLE_AFTER_HEARTBEATS: u32 = 60;
 
 /// Memory of the reports that a daemon has sent in one session.
 #[derive(Debug)]

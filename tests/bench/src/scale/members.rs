@@ -4,6 +4,7 @@
 //! desired states that the daemons get. Those are committed, and reading them adds no load to the members.
 
 pub(super) mod daemon;
+mod entries;
 pub(super) mod group;
 pub(super) mod report;
 
@@ -101,6 +102,7 @@ struct Cluster<'a> {
     group: Group,
     client: Client,
     daemons: Vec<Daemon>,
+    began: Instant,
     /// True once the surviving daemons miss the killed zone.
     zone_is_silent: watch::Sender<bool>,
 }
@@ -112,7 +114,7 @@ impl<'a> Cluster<'a> {
         let mut config = ClientConfig::new(group.endpoints(), security);
         config.deadline = Duration::from_secs(arguments.timeout_seconds.into());
         let (client, zone_is_silent) = (Client::new(config)?, watch::Sender::new(false));
-        Ok(Self { arguments, group, client, daemons: Vec::new(), zone_is_silent })
+        Ok(Self { arguments, group, client, daemons: Vec::new(), began: Instant::now(), zone_is_silent })
     }
 
     async fn run_steps(&mut self, record: &mut impl FnMut(Line)) -> Result<()> {
@@ -172,7 +174,7 @@ impl<'a> Cluster<'a> {
         Ok(Line { name: "members: creations", value, bar, unit: "1/s", pass: value >= bar, detail })
     }
 
-    /// Takes snapshots of the volumes in turn, and returns their number.
+    /// Takes snapshots, and returns their number. Those of one volume are asked for together.
     async fn take_snapshots(&self) -> Result<u32> {
         let count = self.arguments.snapshots.min(State::MAX_SNAPSHOTS.try_into()?);
         if count < self.arguments.snapshots {
@@ -180,7 +182,8 @@ impl<'a> Cluster<'a> {
         }
         self.change(count, |number| {
             let name = format!("snapshot-{number:06}").parse()?;
-            let volume = volume_name(number % self.arguments.volumes).parse()?;
+            let volume = u64::from(number) * u64::from(self.arguments.volumes) / u64::from(count);
+            let volume = volume_name(volume.try_into()?).parse()?;
             Ok(Mutation::CreateSnapshot { name, uid: None, volume, adopt: None })
         })
         .await?;
@@ -219,8 +222,12 @@ impl<'a> Cluster<'a> {
         let status = self.client.cluster_status().await?;
         let (nodes, began) = (self.arguments.nodes, Instant::now());
         self.group.kill(status.leader.context("no member leads")?.get());
+        self.until_sum("all daemons are welcomed", nodes, |it| (it.welcome_term > status.term).into())
+            .await?;
+        let welcomed = began.elapsed().as_secs_f64();
         self.until_sum("all sessions are back", nodes, |it| (it.term > status.term).into()).await?;
-        let (seconds, detail) = (began.elapsed().as_secs_f64(), format!("{nodes} sessions"));
+        let (seconds, detail) =
+            (began.elapsed().as_secs_f64(), format!("{nodes} sessions, welcomed in {welcomed:.1} s"));
         Ok(Line::below("members: all sessions back after the leader's kill", 5.0, seconds, "s", detail))
     }
 
@@ -290,7 +297,7 @@ impl<'a> Cluster<'a> {
     }
 
     async fn until(&self, goal: &str, attempt: impl AsyncFnMut() -> Result<()>) -> Result<()> {
-        eprintln!("waiting until {goal}");
+        eprintln!("{:5} s: waiting until {goal}", self.began.elapsed().as_secs());
         let limit = Duration::from_secs(self.arguments.timeout_seconds.into());
         Ok(basalt_wait::until_async(goal, limit, sleep, attempt).await?)
     }
@@ -322,7 +329,7 @@ mod tests {
         measure(&arguments, &control, &mut |line: Line| lines.push(line)).await.unwrap();
         assert_eq!(lines.len(), 6 + group::MEMBERS, "{lines:?}");
         for detail in ["12 volumes", "0 s, 18 snapshots", "6 sessions"] {
-            assert!(lines.iter().any(|line| line.detail == detail), "{detail}: {lines:?}");
+            assert!(lines.iter().any(|line| line.detail.starts_with(detail)), "{detail}: {lines:?}");
         }
     }
 }

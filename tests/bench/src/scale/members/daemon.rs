@@ -8,16 +8,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use backon::{BackoffBuilder, ExponentialBuilder};
-use basalt_desired::DesiredNode;
 use basalt_identity::{ASSERTED_IDENTITY_HEADER, Identity, Role};
 use basalt_model::{BootId, InstanceId};
 use basalt_proto::node::control_message::Body as FromControl;
 use basalt_proto::node::node_message::Body as FromNode;
 use basalt_proto::node::node_session_client::NodeSessionClient;
-use basalt_proto::node::{ControlMessage, Heartbeat, NodeHello, NodeMessage, Welcome};
+use basalt_proto::node::{ControlMessage, Heartbeat, NodeHello, NodeMessage, NodeReport, Welcome};
 use basalt_proto::{NODE_PROTOCOL_VERSION_MAX, NODE_PROTOCOL_VERSION_MIN};
-use basalt_wire::session::delta;
-use basalt_wire::session::partial::SentReports;
+use basalt_wire::session::partial::WHOLE_AFTER_HEARTBEATS;
+use basalt_wire::session::{delta, encode_report};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{
@@ -27,8 +26,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Endpoint;
 
+use super::CLUSTER;
+use super::entries::Entries;
 use super::report::HollowNode;
-use super::{CLUSTER, is_in_killed_zone};
 
 /// Messages that wait for the stream. A full queue delays the next one.
 const OUTGOING_MAX: usize = 16;
@@ -58,6 +58,8 @@ pub(crate) struct Daemon {
 pub(super) struct Progress {
     /// Sessions that a leader has welcomed.
     pub(super) sessions: u32,
+    /// Raft term of the present session; 0 without one.
+    pub(super) welcome_term: u64,
     /// Raft term of the last desired state; 0 while the present session has brought none.
     pub(super) term: u64,
     /// Volumes whose target is this node.
@@ -83,7 +85,8 @@ impl Daemon {
         let state = DaemonState {
             name: name.clone(),
             node,
-            desired: None,
+            entries: Entries::default(),
+            next_report: NextReport::Whole,
             term: 0,
             leader_hint: None,
             usage,
@@ -100,10 +103,19 @@ impl Drop for Daemon {
     }
 }
 
+/// Kind of the next report, by the rules of the real daemon.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NextReport {
+    Whole,
+    /// A partial one. The number is that of the heartbeats since the first partial report.
+    Partial(Option<u32>),
+}
+
 struct DaemonState {
     name: String,
     node: HollowNode,
-    desired: Option<DesiredNode>,
+    entries: Entries,
+    next_report: NextReport,
     /// Highest term of the present session.
     term: u64,
     /// Address of the leader, if the last member has named it.
@@ -123,7 +135,9 @@ impl DaemonState {
             next = hinted.unwrap_or((next + 1) % members.len());
             let Err(end) = self.session(&members[next]).await;
             let failure = Some(format!("{} has no session: {end:#}", self.name));
-            self.progress.send_modify(|progress| (progress.term, progress.failure) = (0, failure));
+            self.progress.send_modify(|progress| {
+                (progress.welcome_term, progress.term, progress.failure) = (0, 0, failure)
+            });
             if began.elapsed() > SESSION_HOLDS {
                 delays = DIAL_BACKOFF.build();
             }
@@ -145,8 +159,12 @@ impl DaemonState {
         request.metadata_mut().insert(ASSERTED_IDENTITY_HEADER, identity.to_string().parse()?);
         let mut incoming = timeout(STEP_TIMEOUT, client.session(request)).await??.into_inner();
         let first = timeout(STEP_TIMEOUT, incoming.message()).await??;
-        match first.and_then(|message| message.body) {
-            Some(FromControl::Welcome(welcome)) => self.converse(&welcome, &outgoing, incoming).await,
+        let ControlMessage { term, body, .. } = first.unwrap_or_default();
+        match body {
+            Some(FromControl::Welcome(welcome)) => {
+                self.progress.send_modify(|it| it.welcome_term = term);
+                self.converse(&welcome, &outgoing, incoming).await
+            }
             Some(FromControl::Refusal(refusal)) => {
                 self.leader_hint = Some(refusal.leader_address).filter(|address| !address.is_empty());
                 bail!("refused: {}", refusal.message)
@@ -165,7 +183,7 @@ impl DaemonState {
         let mut beats = interval(Duration::from_millis(welcome.heartbeat_interval_ms));
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let silence = Duration::from_millis(welcome.session_timeout_ms);
-        let mut sent = SentReports::new(welcome);
+        self.next_report = NextReport::Whole;
         let (mut heard, mut sequence, mut has_news) = (Instant::now(), 0, true);
         loop {
             // Desired states that have arrived are read first, so that one report answers them all.
@@ -173,7 +191,7 @@ impl DaemonState {
                 biased;
                 _ = beats.tick() => {
                     sequence += 1;
-                    has_news |= sent.count_heartbeat();
+                    has_news |= self.count_heartbeat();
                     let beat = self.message(FromNode::Heartbeat(Heartbeat { sequence }));
                     timeout(STEP_TIMEOUT, outgoing.send(beat)).await??;
                 }
@@ -182,14 +200,15 @@ impl DaemonState {
                     heard = Instant::now();
                 }
                 _ = self.usage.tick() => {
-                    if let Some(desired) = &self.desired {
-                        has_news |= self.node.measure(desired);
-                    }
+                    self.node.write();
+                    has_news |= self.entries.touch(|entry| entry.is_writing);
                 }
-                Ok(()) = self.zone_is_silent.changed() => has_news = true,
+                Ok(()) = self.zone_is_silent.changed() => {
+                    has_news |= self.entries.touch(|it| it.needs_zone && !it.desired.content.is_snapshot());
+                }
                 permit = outgoing.reserve(), if has_news => {
                     has_news = false;
-                    if let Some(report) = self.report(&mut sent) {
+                    if let Some(report) = self.report() {
                         permit?.send(report);
                     }
                 }
@@ -206,25 +225,26 @@ impl DaemonState {
             Some(FromControl::Refusal(refusal)) => bail!("refused: {}", refusal.message),
             _ => return Ok(false),
         };
-        let desired = delta::decode(self.desired.as_ref(), state, message.revision)?;
-        let (mut targets, mut without_zone) = (0, 0);
-        let sets = desired.volumes.iter().filter_map(|volume| volume.replication.as_ref());
-        for set in sets.filter(|set| set.target == Some(set.local)) {
-            let needs_zone = set.replicas.iter().any(|it| it.role.is_member() && is_in_killed_zone(&it.node));
-            targets += 1;
-            without_zone += u32::from(!needs_zone);
+        if self.entries.apply(state, message.revision, |volume| self.node.is_writing(volume))? {
+            self.next_report = NextReport::Whole;
         }
+        let targets = self.entries.count(|entry| entry.is_target);
+        let without_zone = self.entries.count(|entry| entry.is_target && !entry.needs_zone);
         self.progress.send_modify(|it| {
             (it.term, it.targets, it.targets_without_zone) = (self.term, targets, without_zone)
         });
-        self.desired = Some(desired);
         Ok(true)
     }
 
     fn hello(&self) -> NodeHello {
         NodeHello {
             node_name: self.name.clone(),
-            cluster_id: self.desired.as_ref().map(|desired| desired.cluster.to_string()).unwrap_or_default(),
+            cluster_id: self
+                .entries
+                .node
+                .as_ref()
+                .map(|desired| desired.cluster.to_string())
+                .unwrap_or_default(),
             version_min: NODE_PROTOCOL_VERSION_MIN,
             version_max: NODE_PROTOCOL_VERSION_MAX,
             features: vec![delta::FEATURE.to_owned()],
@@ -234,14 +254,29 @@ impl DaemonState {
         }
     }
 
-    fn report(&self, sent: &mut SentReports) -> Option<NodeMessage> {
-        let zone_is_silent = *self.zone_is_silent.borrow();
-        let report = self.node.report(self.desired.as_ref()?, zone_is_silent);
-        Some(self.message(FromNode::Report(sent.prepare(&report).encode(&self.name))))
+    /// Counts a heartbeat, and returns true if a whole report is due.
+    fn count_heartbeat(&mut self) -> bool {
+        let NextReport::Partial(Some(count)) = self.next_report else { return false };
+        let is_due = count + 1 == WHOLE_AFTER_HEARTBEATS;
+        self.next_report = if is_due { NextReport::Whole } else { NextReport::Partial(Some(count + 1)) };
+        is_due
+    }
+
+    fn report(&mut self) -> Option<NodeMessage> {
+        let partial = self.next_report != NextReport::Whole;
+        self.entries.touch(|_| !partial);
+        let report =
+            self.node.report(self.entries.node.as_ref()?, &self.entries.all, *self.zone_is_silent.borrow());
+        self.entries.all.iter_mut().for_each(|entry| entry.is_reported = true);
+        self.next_report = match self.next_report {
+            NextReport::Whole => NextReport::Partial(None),
+            NextReport::Partial(heartbeats) => NextReport::Partial(heartbeats.or(Some(0))),
+        };
+        Some(self.message(FromNode::Report(NodeReport { partial, ..encode_report(&self.name, &report) })))
     }
 
     fn message(&self, body: FromNode) -> NodeMessage {
-        let revision = self.desired.as_ref().map_or(0, |desired| desired.revision.index);
+        let revision = self.entries.node.as_ref().map_or(0, |desired| desired.revision.index);
         NodeMessage { term: self.term, revision, body: Some(body) }
     }
 }

@@ -11,7 +11,6 @@ use super::CLUSTER;
 use crate::lines::Line;
 use crate::peers::Process;
 use crate::pool::large::memory_mib_of;
-use crate::scale::prometheus::{label, series};
 use crate::spdk::start_listening;
 
 pub(super) const MEMBERS: usize = 3;
@@ -95,8 +94,9 @@ impl Group {
         let sampled = || self.members.iter().zip(MEMORY_LINES).filter(|(member, _)| member.peak_mib > 0.0);
         let longest = sampled().map(|(member, _)| member.longest_turn_seconds).reduce(f64::max);
         let turn = longest.map(|value| {
-            let (bar, detail) = (0.1, "upper bound; includes waits for the disk and for a core".to_owned());
-            Line { name: "members: longest turn", value, bar, unit: "s", pass: value <= bar, detail }
+            let each = sampled().map(|(it, _)| format!("{:.0}", it.longest_turn_seconds * 1e3));
+            let detail = format!("by member: {} ms", Vec::from_iter(each).join(", "));
+            Line::below("members: CPU time of the longest turn", 100.0, value * 1e3, "ms", detail)
         });
         let memory = sampled().map(|(it, name)| Line::below(name, 2048.0, it.peak_mib, "MiB", String::new()));
         turn.into_iter().chain(memory).collect()
@@ -115,28 +115,8 @@ impl Group {
     }
 }
 
-/// Returns the bound in seconds of the lowest bucket that holds all turns.
+/// Returns the CPU time of a member's longest turn, in seconds.
 fn longest_turn(metrics: &str) -> Option<f64> {
-    let buckets: Vec<_> = series(metrics, "basalt_control_turn_seconds_bucket").collect();
-    let (_, turns) = buckets.last()?;
-    let (labels, _) = buckets.iter().find(|(_, below)| below >= turns)?;
-    label(labels, "le").parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_longest_turn_is_the_bound_of_the_last_bucket_that_adds_one() {
-        let longest = |counts: [u32; 3]| {
-            let buckets = ["0.1", "0.25", "+Inf"].into_iter().zip(counts);
-            let line = |(le, count)| format!("basalt_control_turn_seconds_bucket{{le=\"{le}\"}} {count}");
-            longest_turn(&buckets.map(line).collect::<Vec<_>>().join("\n"))
-        };
-        assert_eq!(longest([7, 7, 7]), Some(0.1));
-        assert_eq!(longest([6, 7, 7]), Some(0.25));
-        assert_eq!(longest([6, 6, 7]), Some(f64::INFINITY));
-        assert_eq!(longest_turn(""), None);
-    }
+    let mut lines = metrics.lines();
+    lines.find_map(|line| line.strip_prefix("basalt_control_longest_turn_cpu_seconds ")?.parse().ok())
 }

@@ -9,6 +9,7 @@ use basalt_desired::{
 };
 use basalt_ids::PoolId;
 
+use super::entries::Entry;
 use super::{VOLUME_PREFIX, is_in_killed_zone};
 use crate::rehome::replica_report;
 
@@ -30,25 +31,36 @@ impl HollowNode {
         Self { number, writing_percent: writing_percent.into(), written: 0 }
     }
 
-    /// Measures the used space anew, and returns true if the report has changed.
-    pub(super) fn measure(&mut self, desired: &DesiredNode) -> bool {
-        let before = self.used(desired);
+    /// Lets each writing volume grow.
+    pub(super) fn write(&mut self) {
         self.written += GROWTH_BYTES;
-        self.used(desired) != before
     }
 
-    pub(super) fn report(&self, desired: &DesiredNode, zone_is_silent: bool) -> NodeReport {
+    pub(super) fn is_writing(&self, volume: &DesiredVolume) -> bool {
+        !volume.content.is_snapshot() && is_writing(&volume.name, self.writing_percent)
+    }
+
+    /// Returns a report with the entries that are not reported yet.
+    pub(super) fn report(
+        &self,
+        desired: &DesiredNode,
+        entries: &[Entry],
+        zone_is_silent: bool,
+    ) -> NodeReport {
         let endpoints: Vec<_> = desired.listeners.iter().map(|listener| listener.advertise).collect();
         let space = |volume: &DesiredVolume| {
             let bytes = self.allocated(volume);
             (volume.id, SpaceReport { charged: bytes, exclusive: bytes, reserved: 0 })
         };
+        let news = || entries.iter().filter(|it| !it.is_reported).map(|it| &*it.desired);
+        let used =
+            entries.iter().filter(|it| it.is_writing).map(|it| self.written.min(it.desired.size)).sum();
         NodeReport {
             revision: desired.revision,
             settled: true,
-            pools: desired.pools.iter().map(|pool| self.pool(pool, self.used(desired))).collect(),
-            volumes: desired.volumes.iter().map(|it| self.volume(it, &endpoints, zone_is_silent)).collect(),
-            space: desired.volumes.iter().map(space).collect(),
+            pools: desired.pools.iter().map(|pool| self.pool(pool, used)).collect(),
+            volumes: news().map(|it| self.volume(it, &endpoints, zone_is_silent)).collect(),
+            space: news().map(space).collect(),
             deleted: desired
                 .tombstones
                 .iter()
@@ -107,13 +119,8 @@ impl HollowNode {
         }
     }
 
-    fn used(&self, desired: &DesiredNode) -> u64 {
-        desired.volumes.iter().map(|volume| self.allocated(volume)).sum()
-    }
-
     fn allocated(&self, volume: &DesiredVolume) -> u64 {
-        let is_writing = !volume.content.is_snapshot() && is_writing(&volume.name, self.writing_percent);
-        if is_writing { self.written.min(volume.size) } else { 0 }
+        if self.is_writing(volume) { self.written.min(volume.size) } else { 0 }
     }
 }
 
