@@ -86,5 +86,7 @@ pub const CLAIM_ANNOTATION: &str = "basalt.storage/claim";
 pub const MOVE_LABEL: &str = "basalt.storage/move";
 /// Label, with its value, of the objects that the CSI driver has made.
 pub const MANAGED_BY_CSI: (&str, &str) = ("app.kubernetes.io/managed-by", "basalt-csi");
+/// Field selector of the Volumes without `status.settled`.
+pub const UNSETTLED: &str = "status.settled!=true";
 /// Field manager under which the operator applies statuses and finalizers.
 pub const FIELD_MANAGER: &str = "basalt-operator";

@@ -34,6 +34,7 @@ use crate::{Condition, Retention, Size, rules};
     category = "basalt",
     status = "VolumeStatus",
     derive = "PartialEq",
+    selectable = ".status.settled",
     cel,
     doc = "A block device served over NVMe-oF, iSCSI or a VM's socket. `kubectl get bv` shows its health.",
     validation = Rule::new("self.metadata.name.size() <= 63").message(
@@ -546,6 +547,10 @@ pub struct VolumeStatus {
     /// `allowedHosts` or `hostSecrets`, or marked as `initialized`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blank: bool,
+    /// True while the volume is online and not shared, and its conditions show neither a problem nor work in
+    /// progress. `kubectl get bv --field-selector status.settled!=true` lists all other volumes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub settled: bool,
     /// `Ready`: hosts can read and write. `Synced`: the spec is in effect. `AccessRestricted`: only named
     /// hosts may connect. `AttachmentsSynced`: no attach or detach is in progress. `HostSecretsReady`: the
     /// target has the present version of each Secret in `spec.hostSecrets`. With several replicas,

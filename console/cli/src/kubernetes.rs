@@ -49,6 +49,8 @@ pub(crate) enum KubeError {
     #[error("cannot {action}: {message}")]
     NotFound { action: String, message: String },
     #[error("cannot {action}: {message}")]
+    BadRequest { action: String, message: String },
+    #[error("cannot {action}: {message}")]
     Failed { action: String, message: String },
     #[error("Kubernetes at {server} does not accept your credentials ({cause}): log in again")]
     Unauthorized { server: String, cause: String },
@@ -125,6 +127,7 @@ impl Kubernetes {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(kube::Error::Api(status))) => {
                 Err(match (status.code, basalt_ui::refusal_words(&status)) {
+                    (400, message) => KubeError::BadRequest { action, message },
                     (401, cause) => KubeError::Unauthorized { server, cause },
                     (403, message) => KubeError::Forbidden { action, message },
                     (404, message) => KubeError::NotFound { action, message },

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::backup::Standbys;
 use crate::output::{Format, print_line, print_table, table};
-use crate::problems;
+use crate::problems::{self, Scope};
 use crate::settings::Settings;
 use crate::volume_table::fitted;
 use crate::wording::with_claims;
@@ -90,6 +90,7 @@ impl Pending {
         name: Option<&str>,
     ) -> anyhow::Result<Self> {
         let (noun, title) = (kind.to_lowercase(), format!("{kind} objects"));
+        let scope = name.map_or(Scope::for_volumes(records.volumes.len()), Scope::Named);
         let read = settings.read_optional(&title, async |kubernetes| {
             let (mut all, mut standbys) = (Vec::new(), Standbys::default());
             let mut add = |object| {
@@ -99,7 +100,7 @@ impl Pending {
                     standbys.note(&object);
                 }
             };
-            problems::visit(kubernetes, (kind, &format!("{noun}s")), &mut add).await?;
+            problems::visit(kubernetes, (kind, &format!("{noun}s")), scope, &mut add).await?;
             Ok((all, standbys))
         });
         let (all, standbys) = read.await;
@@ -107,9 +108,10 @@ impl Pending {
         if pending.is_empty() {
             return Ok(Self { objects: Vec::new(), standbys });
         }
-        let (cluster, nodes) = (client.cluster_status().await?.cluster, client.nodes().all().await?.items);
-        let records = Some(Records { cluster, nodes: &nodes, ..Records::default() });
-        let sources = if kind == "Snapshot" { pending_volumes(settings).await } else { Vec::new() };
+        let (status, nodes) = (client.cluster_status().await?, client.nodes().all().await?.items);
+        let records = Some(Records { cluster: status.cluster, nodes: &nodes, ..Records::default() });
+        let scope = Scope::for_volumes(status.volumes as usize);
+        let sources = if kind == "Snapshot" { pending_volumes(settings, scope).await } else { Vec::new() };
         let explain = |object: &Object| {
             let objects = sources.iter().filter(|it| it.name == object.volume).chain([object]).collect();
             let mut findings = Observed { records, objects, ..Observed::now() }.unfolded();
@@ -121,11 +123,11 @@ impl Pending {
 }
 
 /// Reads the Volumes for which a Snapshot may wait.
-async fn pending_volumes(settings: &Settings) -> Vec<Object> {
+async fn pending_volumes(settings: &Settings, scope: Scope<'_>) -> Vec<Object> {
     let read = settings.read_optional("Volume objects", async |kubernetes| {
         let mut all = Vec::new();
         let mut add = |object| all.push(Object::of("Volume", &json!(object)));
-        problems::visit(kubernetes, ("Volume", "volumes"), &mut add).await?;
+        problems::visit(kubernetes, ("Volume", "volumes"), scope, &mut add).await?;
         all.retain(|it| it.phase == "Pending");
         Ok(all)
     });

@@ -1,11 +1,11 @@
 //! Reads the objects that [`basalt_problems`] needs, and prints its findings.
 
-use basalt_crds::{GROUP, VERSION};
+use basalt_crds::{GROUP, UNSETTLED, VERSION, is_object_name};
 use basalt_problems::{Finding, LEASE_LABEL, Lease, Severity, plain, printable};
 use k8s_openapi::api::coordination::v1 as coordination;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
-use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
+use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, VersionMatch};
 use serde_json::{Value, json};
 
 use crate::backup::CLAIM_ANNOTATION;
@@ -15,22 +15,61 @@ use crate::wording;
 
 /// Lines of effects of an entry that are printed for people. JSON has all.
 const EFFECTS_MAX: usize = 10;
+/// Most volumes whose objects are all read. The apiserver needs about a second for them.
+const WHOLE_READ_MAX: usize = 500;
+
+/// Objects of a kind that a command reads.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Scope<'a> {
+    All,
+    /// At least the Volumes without `status.settled`, from the apiserver's cache. All objects of other kinds.
+    Unsettled,
+    /// At least the object of this name.
+    Named(&'a str),
+}
+
+impl Scope<'_> {
+    /// Returns the scope that finds the problems of a cluster with so many volumes. A small cluster is read
+    /// whole, which also finds a change that the operator has not answered yet.
+    pub(crate) fn for_volumes(count: usize) -> Self {
+        if count > WHOLE_READ_MAX { Self::Unsettled } else { Self::All }
+    }
+
+    fn parameters(self, kind: &str) -> ListParams {
+        let all = ListParams::default();
+        match self {
+            // The cache answers `NotOlderThan` with any etcd (k8s.io/apiserver, `ShouldDelegateList` in
+            // `pkg/storage/cacher/delegator`). kube would drop the version 0 from a list in pages.
+            Self::Unsettled if kind == "Volume" => {
+                all.fields(UNSETTLED).at("1").matching(VersionMatch::NotOlderThan)
+            }
+            Self::Named(name) if is_object_name(name) => all.fields(&format!("metadata.name={name}")),
+            _ => all,
+        }
+    }
+}
 
 /// Visits the objects of one of Basalt's kinds. A cluster without the CRD has none.
 pub(crate) async fn visit(
     kubernetes: &Kubernetes,
     (kind, plural): (&str, &str),
+    scope: Scope<'_>,
     visit: &mut (dyn FnMut(DynamicObject) + Send),
 ) -> Result<(), KubeError> {
     let resource = ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(GROUP, VERSION, kind), plural);
     let api = Api::all_with(kubernetes.client.clone(), &resource);
-    let visit = |object: DynamicObject| {
+    let mut visit = |object: DynamicObject| {
         if kind == "Volume" {
             remember_pending_claim(&object);
         }
         visit(object);
     };
-    match kubernetes.visit(&api, plural, ListParams::default(), visit).await {
+    let mut listed = kubernetes.visit(&api, plural, scope.parameters(kind), &mut visit).await;
+    // The definition of an earlier release refuses the selector.
+    if scope == Scope::Unsettled && matches!(listed, Err(KubeError::BadRequest { .. })) {
+        listed = kubernetes.visit(&api, plural, ListParams::default(), visit).await;
+    }
+    match listed {
         Err(KubeError::NotFound { .. }) => Ok(()),
         listed => listed,
     }
@@ -115,6 +154,14 @@ mod tests {
         assert_eq!(lines(&[a, b]), ["  volume a, volume b: NoRoom: full"]);
         let expected = ["  node n, pool p: Full: 99%", "    affects volume a, volume b: NoRoom: full"];
         assert_eq!(lines(&[pool]), expected);
+    }
+
+    #[test]
+    fn only_the_volumes_of_a_large_cluster_are_selected() {
+        let selector = |count, kind| Scope::for_volumes(count).parameters(kind).field_selector;
+        assert_eq!(selector(WHOLE_READ_MAX + 1, "Volume").as_deref(), Some(UNSETTLED));
+        assert_eq!(selector(WHOLE_READ_MAX + 1, "Snapshot"), None);
+        assert_eq!(selector(WHOLE_READ_MAX, "Volume"), None);
     }
 
     #[test]

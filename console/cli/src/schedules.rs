@@ -59,7 +59,13 @@ pub(crate) async fn list(settings: &Settings, name: Option<String>, format: Form
 async fn targets(kubernetes: &Kubernetes) -> Result<Option<Arc<[Object]>>, KubeError> {
     let mut all = Vec::new();
     let mut add = |object| all.push(Object::of("BackupTarget", &json!(object)));
-    crate::problems::visit(kubernetes, ("BackupTarget", "backuptargets"), &mut add).await?;
+    crate::problems::visit(
+        kubernetes,
+        ("BackupTarget", "backuptargets"),
+        crate::problems::Scope::All,
+        &mut add,
+    )
+    .await?;
     Ok(Some(all.into()))
 }
 

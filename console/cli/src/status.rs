@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use basalt_client::Client;
+use basalt_model::VolumeState;
 use basalt_problems::{Finding, KINDS, Lease, Object, Observed, Severity, Share, Source};
 use futures::future::{join, join_all, try_join};
 use kube::api::DynamicObject;
@@ -14,7 +15,7 @@ use crate::cluster::{Summary, summary};
 use crate::kubernetes::{KubeError, Kubernetes};
 use crate::moving::Unfinished;
 use crate::output::{Format, counted, print_json, print_line, print_table, table};
-use crate::problems;
+use crate::problems::{self, Scope};
 use crate::settings::Settings;
 use crate::wait::{Poll, WaitArguments};
 
@@ -104,20 +105,27 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Reads the control plane and Kubernetes, with all long lists at once. A volume that is created or deleted
-/// meanwhile may leave a claim without a volume. Then all is read again, with the claims between the records
-/// and the Volumes, so that one of these has such a volume.
+/// Reads the control plane and Kubernetes, with all long lists at once. If that read may mislead, all is read
+/// again, with the claims between the records and the Volumes. One of these then has a volume that is created
+/// or deleted meanwhile.
 async fn read(client: &Client, settings: &Settings) -> anyhow::Result<(Summary, Objects)> {
-    let concurrent = async { anyhow::Ok(Objects::read(settings, Order::Concurrent).await) };
+    let scope = Scope::for_volumes(client.cluster_status().await?.volumes as usize);
+    let concurrent = async { anyhow::Ok(Objects::read(settings, scope, Order::Concurrent).await) };
     let (records, objects) = try_join(summary(client), concurrent).await?;
-    if !objects.has_claim_without_volume() {
+    let recorded = records.volumes.iter().filter(|it| it.state != VolumeState::Released);
+    if !objects.may_mislead(scope, recorded.map(|it| it.name.as_str())) {
         return Ok((records, objects));
     }
-    Ok((summary(client).await?, Objects::read(settings, Order::ClaimsFirst).await))
+    Ok((summary(client).await?, Objects::read(settings, Scope::All, Order::ClaimsFirst).await))
 }
 
 impl Listed {
-    async fn read(kubernetes: &Kubernetes, kind: &'static str, plural: &'static str) -> Self {
+    async fn read(
+        kubernetes: &Kubernetes,
+        kind: &'static str,
+        plural: &'static str,
+        scope: Scope<'_>,
+    ) -> Self {
         let (mut objects, mut standbys) = (Vec::new(), Standbys::default());
         let mut add = |object: DynamicObject| {
             // The rest of the object is moved, and not copied.
@@ -126,13 +134,13 @@ impl Listed {
             objects.push(Object::of(kind, &data));
             standbys.note(&data);
         };
-        let outcome = problems::visit(kubernetes, (kind, plural), &mut add).await;
+        let outcome = problems::visit(kubernetes, (kind, plural), scope, &mut add).await;
         Self { objects, standbys, outcome }
     }
 }
 
 impl Objects {
-    async fn read(settings: &Settings, order: Order) -> Self {
+    async fn read(settings: &Settings, scope: Scope<'_>, order: Order) -> Self {
         let unread = KINDS.iter().map(|(_, plural)| *plural).chain(["claims", "leases", "moves"]).collect();
         let mut objects = Self { unread, ..Self::default() };
         // An apiserver that hangs must not hold up a command that does not need it.
@@ -141,7 +149,7 @@ impl Objects {
             Ok(Some(kubernetes.clone()))
         });
         let Some(kubernetes) = reached.await else { return objects };
-        let reads = KINDS.map(|(kind, plural)| Box::pin(Listed::read(&kubernetes, kind, plural)));
+        let reads = KINDS.map(|(kind, plural)| Box::pin(Listed::read(&kubernetes, kind, plural, scope)));
         let (claims, kinds) = match order {
             Order::Concurrent => join(Claims::read(&kubernetes), join_all(reads)).await,
             Order::ClaimsFirst => (Claims::read(&kubernetes).await, join_all(reads).await),
@@ -175,10 +183,15 @@ impl Objects {
         objects
     }
 
-    fn has_claim_without_volume(&self) -> bool {
+    /// Returns true if a claim has neither an object nor one of the `recorded` volumes. Also returns true if
+    /// the scope relies on statuses, and no operator is known to keep them current.
+    fn may_mislead<'a>(&'a self, scope: Scope<'_>, recorded: impl Iterator<Item = &'a str>) -> bool {
         let volumes = self.all.iter().filter(|it| it.noun == "volume");
-        let names: HashSet<&str> = volumes.map(|it| it.name.as_str()).collect();
-        !self.unread.contains(&"volumes") && self.claims.pairs().any(|(volume, _)| !names.contains(volume))
+        let names: HashSet<&str> = volumes.map(|it| it.name.as_str()).chain(recorded).collect();
+        let may_be_stale =
+            scope == Scope::Unsettled && (self.lease.is_some() || self.unread.contains(&"leases"));
+        !self.unread.contains(&"volumes")
+            && (may_be_stale || self.claims.pairs().any(|(volume, _)| !names.contains(volume)))
     }
 
     fn note<T>(&mut self, plural: &str, read: Result<T, KubeError>) -> Option<T> {
@@ -236,18 +249,33 @@ fn print_summary(summary: &Summary, pending: usize) {
 
 #[cfg(test)]
 mod tests {
+    use std::iter::{empty, once};
+
     use super::*;
 
     #[test]
-    fn only_a_claim_without_a_volume_needs_a_second_read() {
+    fn a_claim_without_a_volume_needs_a_second_read() {
         let claims = Claims::new([("data".to_owned(), "shop/db".to_owned())].into());
         let object = |kind| Object::of(kind, &json!({"metadata": {"name": "data"}}));
         let mut objects = Objects { claims, all: vec![object("Snapshot")], ..Objects::default() };
-        assert!(objects.has_claim_without_volume());
+        assert!(objects.may_mislead(Scope::All, empty()));
+        assert!(!objects.may_mislead(Scope::Unsettled, once("data")));
         objects.unread.push("volumes");
-        assert!(!objects.has_claim_without_volume());
+        assert!(!objects.may_mislead(Scope::All, empty()));
         objects.unread.clear();
         objects.all.push(object("Volume"));
-        assert!(!objects.has_claim_without_volume());
+        assert!(!objects.may_mislead(Scope::All, empty()));
+    }
+
+    #[test]
+    fn settled_volumes_are_read_unless_the_operator_is_known_to_run() {
+        let lapsed = json!({"spec": {"leaseDurationSeconds": 15, "renewTime": "1970-01-01T00:00:00Z"}});
+        let down = Objects { lease: Lease::of(&lapsed), ..Objects::default() };
+        let unknown = Objects { unread: vec!["leases"], ..Objects::default() };
+        for objects in [down, unknown] {
+            assert!(objects.may_mislead(Scope::Unsettled, empty()));
+            assert!(!objects.may_mislead(Scope::All, empty()));
+        }
+        assert!(!Objects::default().may_mislead(Scope::Unsettled, empty()));
     }
 }

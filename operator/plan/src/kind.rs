@@ -30,6 +30,11 @@ pub(crate) trait Kind: Sized {
         false
     }
 
+    /// Returns true if the object's first status is a step within its creation, for which nobody waits.
+    fn starts_with_passing(&self, _first: &Self::Status) -> bool {
+        false
+    }
+
     /// Plans for an object that has our finalizer and is not being deleted.
     fn plan_live(pass: &Pass<'_, Self>) -> Plan<Self::Status>;
 
@@ -136,8 +141,11 @@ impl<K: Kind> Pass<'_, K> {
         events.extend(status.other_events(self.facts.name, old.unwrap_or(&K::Status::default())));
         events.retain(|event| !K::Status::is_routine(event));
         let may_wait = finalizer == Finalizer::Keep && requeue == Requeue::OnChange && events.is_empty();
-        let urgency =
-            old.filter(|old| may_wait && **old != status).map_or(Urgency::Prompt, |old| status.urgency(old));
+        let urgency = match old {
+            Some(old) if may_wait && *old != status => status.urgency(old),
+            None if may_wait && self.object.starts_with_passing(&status) => Urgency::Passing,
+            _ => Urgency::Prompt,
+        };
         // Nobody would read the status of an object that is about to go away.
         let status = Some(status).filter(|status| finalizer != Finalizer::Remove && Some(status) != old);
         Plan { finalizer, intent: None, events, status, urgency, requeue }

@@ -2,6 +2,7 @@
 
 use basalt_crds as crds;
 use basalt_crds::VolumeStatus;
+use basalt_crds::volume::VolumePhase;
 use basalt_model::{InvalidTime, Lifecycle, Mutation, ObjectUid, Retention, Volume, VolumeName};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
@@ -77,6 +78,13 @@ impl Kind for crds::Volume {
     /// A share keeps its server while `Ready` is not true. No successor could be attached in an outage.
     fn shows_every_outage(&self) -> bool {
         self.is_shared()
+    }
+
+    /// The CSI driver waits only for the end of a creation, whereas a person watches its start too.
+    fn starts_with_passing(&self, first: &VolumeStatus) -> bool {
+        let (key, driver) = crds::MANAGED_BY_CSI;
+        let maker = self.metadata.labels.as_ref().and_then(|labels| labels.get(key));
+        first.phase == Some(VolumePhase::Creating) && maker.is_some_and(|maker| maker == driver)
     }
 
     fn plan_live(pass: &Pass<'_, Self>) -> Plan<VolumeStatus> {

@@ -1,6 +1,7 @@
 //! The status of one `Volume`: computed from observations, never from the specification.
 
 use basalt_crds as crds;
+use basalt_crds::restore::RestorePhase;
 use basalt_crds::volume::{AnaState, PathStatus, Transport, VolumePhase};
 use basalt_crds::{Condition, Status, VolumeStatus, format_bytes};
 use basalt_model as model;
@@ -157,7 +158,20 @@ pub(crate) fn live(
     }
     let own = [draft.status.volume_id.as_deref(), object.spec.volume_id.as_deref()];
     note_earlier_data(&mut draft.conditions, pass.seen, own);
-    draft.finish_with(attachments)
+    let status = draft.finish_with(attachments);
+    VolumeStatus { settled: is_settled(&status) && !object.is_shared(), ..status }
+}
+
+/// Returns true if `basalt-problems` would find nothing in a status.
+fn is_settled(status: &VolumeStatus) -> bool {
+    let is_sound = |condition: &Condition| match condition.type_.as_str() {
+        // A volume in a full or read-only pool is ready too.
+        READY => condition.reason == "Online",
+        REFUSED_HOST => false,
+        _ => condition.status == Status::True.as_str() || condition.reason == "AnyHost",
+    };
+    status.conditions.iter().all(is_sound)
+        && status.restore.as_ref().is_none_or(|restore| restore.phase == RestorePhase::Restored)
 }
 
 /// Reason why the volume of a deleted object is still served.
@@ -377,6 +391,7 @@ impl Draft<'_, VolumeStatus> {
     pub(crate) fn finish_with(mut self, attachments: &AttachmentPlan) -> VolumeStatus {
         let AttachmentPlan { entries, waiting, .. } = attachments;
         self.status.attachments.clone_from(entries);
+        self.status.settled = false;
         if let Some(reason) = waiting {
             self.set(ATTACHMENTS, Status::False, reason);
         } else if !entries.is_empty() {

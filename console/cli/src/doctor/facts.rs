@@ -162,7 +162,10 @@ impl Facts {
                 object.managed_fields_mut().iter_mut().for_each(|write| write.fields_v1 = None);
                 objects.push((kind.to_owned(), object));
             };
-            if self.known(problems::visit(kubernetes, (kind, plural), &mut add).await).is_some() {
+            if self
+                .known(problems::visit(kubernetes, (kind, plural), problems::Scope::All, &mut add).await)
+                .is_some()
+            {
                 self.has_targets |= kind == "BackupTarget";
                 self.has_volumes |= kind == "Volume";
                 self.has_schedules |= kind == "Schedule";

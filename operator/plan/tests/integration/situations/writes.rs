@@ -76,6 +76,53 @@ fn a_new_replicated_volume_costs_six_writes_in_any_order_of_reports() {
 }
 
 #[test]
+fn only_a_volume_of_the_csi_driver_may_skip_the_phase_creating() {
+    let mut world = World::new();
+    world.create_node("n");
+    world.come_to_rest();
+    world.create_volume("v", ReclaimPolicy::Delete);
+    world.reconcile_volume("v", Crash::Never);
+    world.volumes.get_mut("v").unwrap().status = None;
+    let first = |world: &World| {
+        let plan = next_plan(world);
+        (plan.status.unwrap().phase.unwrap(), plan.urgency)
+    };
+    assert_eq!(first(&world), (VolumePhase::Creating, Urgency::Prompt));
+    let (key, driver) = basalt_crds::MANAGED_BY_CSI;
+    world.volumes.get_mut("v").unwrap().metadata.labels = Some([(key.to_owned(), driver.to_owned())].into());
+    assert_eq!(first(&world), (VolumePhase::Creating, Urgency::Passing));
+    world.decide();
+    world.control.report(&"n".parse().unwrap());
+    assert_eq!(first(&world), (VolumePhase::Online, Urgency::Prompt));
+}
+
+#[test]
+fn a_volume_is_settled_only_while_nothing_is_to_be_said_of_it() {
+    let changes: [fn(&mut World); 6] = [
+        |world| world.change_volume("v", |spec| spec.size = Size::Text("2Ti".to_owned())),
+        |world| attachments::attach(world, "a"),
+        |world| world.delete_volume("v"),
+        |world| world.control.refused_host = Some("nqn.2026-01.example:stranger".to_owned()),
+        |world| {
+            world.control.shortfall = Some(Problem { reason: "PoolReadOnly".into(), message: "m".into() })
+        },
+        |world| {
+            let annotations =
+                world.volumes.get_mut("v").unwrap().metadata.annotations.get_or_insert_default();
+            annotations.insert(basalt_crds::share::STATE_ANNOTATION.to_owned(), "{}".to_owned());
+        },
+    ];
+    for (index, change) in changes.into_iter().enumerate() {
+        let mut world = online();
+        assert!(volume(&world).settled);
+        change(&mut world);
+        world.control.report(&"n".parse().unwrap());
+        world.reconcile_volume("v", Crash::Never);
+        assert!(!volume(&world).settled, "change {index}: {:#?}", volume(&world).conditions);
+    }
+}
+
+#[test]
 fn usage_may_wait_unless_something_else_has_changed() {
     let mut world = online();
     world.control.space = Some(SpaceReport { charged: 3 << 20, exclusive: 0, reserved: 0 });

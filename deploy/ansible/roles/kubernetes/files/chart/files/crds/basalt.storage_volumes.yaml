@@ -1217,6 +1217,11 @@ spec:
                 description: Public key of the operator, to which nodes seal their entries in `spec.logins`.
                 nullable: true
                 type: string
+              settled:
+                description: |-
+                  True while the volume is online and not shared, and its conditions show neither a problem nor work in
+                  progress. `kubectl get bv --field-selector status.settled!=true` lists all other volumes.
+                type: boolean
               size:
                 description: Size that hosts see, as a quantity.
                 nullable: true
@@ -1316,6 +1321,8 @@ spec:
         - fieldPath: .spec.encrypted
           message: "spec.encrypted is immutable once the volume exists: create another Volume and copy into it"
           rule: "!has(self.status) || !has(self.status.volumeId) || (has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Synced' && c.reason == 'NotAsCreated')) || (has(self.spec.encrypted) ? self.spec.encrypted : false) == (has(oldSelf.spec.encrypted) ? oldSelf.spec.encrypted : false)"
+    selectableFields:
+    - jsonPath: .status.settled
     served: true
     storage: true
     subresources:
