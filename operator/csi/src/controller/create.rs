@@ -6,7 +6,7 @@
 use basalt_crds::firewall::EXPOSE_ANNOTATION;
 use basalt_crds::restore::Restore;
 use basalt_crds::volume::{Transport, VolumePhase, VolumeSource};
-use basalt_crds::{Backup, CLAIM_ANNOTATION, Size, Snapshot, Volume, VolumeSpec, format_bytes};
+use basalt_crds::{Backup, CLAIM_ANNOTATION, FINALIZER, Size, Snapshot, Volume, VolumeSpec, format_bytes};
 use kube::ResourceExt;
 use tonic::{Code, Status};
 
@@ -205,7 +205,10 @@ impl CreateRequest {
             source: snapshot.map(|snapshot| VolumeSource { snapshot: snapshot.name_any() }),
             ..spec.clone()
         };
-        Volume { metadata: metadata(&self.name, &annotations), spec, status: None }
+        let mut metadata = metadata(&self.name, &annotations);
+        // The operator's finalizer is there from the start, which saves a write.
+        metadata.finalizers = Some(vec![FINALIZER.to_owned()]);
+        Volume { metadata, spec, status: None }
     }
 }
 

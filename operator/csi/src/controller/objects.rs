@@ -259,6 +259,30 @@ impl<K: Object> Objects<K> {
             }
         }
     }
+
+    /// Returns one page of the apiserver's list, and the token of the next page.
+    ///
+    /// A page is bounded even if the caller sets no limit, because gRPC clients take only 4 MiB by default.
+    /// The attacher follows the tokens (external-attacher, `pkg/attacher/lister.go`).
+    pub(super) async fn page(&self, entries_max: i32, token: &str) -> Result<(Vec<K>, String), Status> {
+        let limit = Some(entry_limit(entries_max)?).filter(|limit| (1..LIST_PAGE_SIZE).contains(limit));
+        let mut params = ListParams::default().limit(limit.unwrap_or(LIST_PAGE_SIZE));
+        params.continue_token = (!token.is_empty()).then(|| token.to_owned());
+        match self.api.list(&params).await {
+            Ok(page) => Ok((page.items, page.metadata.continue_.unwrap_or_default())),
+            // The token is malformed, or has expired.
+            Err(kube::Error::Api(refusal)) if matches!(refusal.code, 400 | 410) => Err(invalid_token()),
+            Err(error) => Err(apiserver(error)),
+        }
+    }
+}
+
+fn entry_limit<T: TryFrom<i32>>(entries_max: i32) -> Result<T, Status> {
+    T::try_from(entries_max).map_err(|_| Status::invalid_argument("max_entries must not be negative"))
+}
+
+fn invalid_token() -> Status {
+    Status::aborted("starting_token is invalid: list again without one")
 }
 
 /// Returns one page of entries in the order of their ids, and the token of the next page.
@@ -268,10 +292,9 @@ pub(super) fn page<T>(
     entries_max: i32,
     token: &str,
 ) -> Result<(Vec<T>, String), Status> {
-    let entries_max = usize::try_from(entries_max)
-        .map_err(|_| Status::invalid_argument("max_entries must not be negative"))?;
+    let entries_max: usize = entry_limit(entries_max)?;
     let after = token.strip_prefix(TOKEN_PREFIX).or(token.is_empty().then_some(""));
-    let after = after.ok_or_else(|| Status::aborted("starting_token is invalid: list again without one"))?;
+    let after = after.ok_or_else(invalid_token)?;
     entries.retain(|entry| id(entry).as_str() > after);
     entries.sort_by_cached_key(id);
     entries.dedup_by_key(|entry| id(entry));
@@ -301,6 +324,7 @@ pub(super) fn unless_changed<T>(written: kube::Result<T>) -> Result<Option<T>, S
 mod tests {
     use std::collections::BTreeSet;
 
+    use kube::client::Body;
     use serde_json::json;
 
     use super::*;
@@ -321,6 +345,29 @@ mod tests {
             let volume = json!({"metadata": {}, "spec": {"size": "1Gi"}, "status": {"conditions": [synced]}});
             let refusal = serde_json::from_value::<Volume>(volume).unwrap().refusal();
             assert_eq!(refusal.map(|refusal| refusal.code()), code, "{reason} for {age_minutes} minutes");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_page_costs_one_bounded_list() {
+        let server = tower::service_fn(|request: http::Request<Body>| async move {
+            let query = request.uri().query().unwrap().trim_start_matches('&');
+            let (code, body) = match query.ends_with("=expired") {
+                true => (410, json!({"kind": "Status", "code": 410})),
+                false => (200, json!({"metadata": {"continue": query}, "items": []})),
+            };
+            http::Response::builder().status(code).body(Body::from(body.to_string().into_bytes()))
+        });
+        let volumes = Objects::<Volume>::new(kube::Client::new(server, "default"), Instant::now());
+        for (entries_max, token, expected) in [
+            (0, "", Ok("limit=500")),
+            (9000, "", Ok("limit=500")),
+            (7, "next", Ok("limit=7&continue=next")),
+            (0, "expired", Err(Code::Aborted)),
+            (-1, "", Err(Code::InvalidArgument)),
+        ] {
+            let page = volumes.page(entries_max, token).await;
+            assert_eq!(page.as_ref().map(|(_, query)| query.as_str()).map_err(Status::code), expected);
         }
     }
 

@@ -11,7 +11,7 @@ use serde_json::json;
 use tonic::Status;
 
 use super::backups::Handle;
-use super::objects::{Object, page, title};
+use super::objects::{Object, title};
 use super::parameters::{ATTACH_ANNOTATION, AUTHENTICATION_ANNOTATION, Parameters};
 use super::publish::await_release;
 use super::size::{Range, bytes};
@@ -143,8 +143,8 @@ pub(super) async fn list(
     call: Call,
     request: v1::ListVolumesRequest,
 ) -> Result<v1::ListVolumesResponse, Status> {
-    let all = call.volumes.list(|volume| (!is_companion(&volume.name_any())).then_some(volume)).await?;
-    let (volumes, next_token) = page(all, Volume::name_any, request.max_entries, &request.starting_token)?;
+    let (mut volumes, next_token) = call.volumes.page(request.max_entries, &request.starting_token).await?;
+    volumes.retain(|volume| !is_companion(&volume.name_any()));
     let uids = node_uids(&call).await?;
     let entries = volumes.iter().map(|volume| list_volumes_response::Entry {
         volume: Some(describe(volume)),
