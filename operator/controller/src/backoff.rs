@@ -5,9 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
-use basalt_telemetry::Outage;
 use kube_runtime::utils::{self as watch, ResetTimerBackoff};
-use tokio::time::Instant;
 
 /// Longest delay before the first retry.
 const FIRST: Duration = Duration::from_millis(500);
@@ -22,8 +20,6 @@ const WATCH_HOLDS: Duration = Duration::from_secs(120);
 #[derive(Debug, Default)]
 pub struct Backoff {
     delays: Mutex<BTreeMap<String, ExponentialBackoff>>,
-    /// Failed reads of the objects that cannot be read although the control plane answers.
-    unreadable: Mutex<BTreeMap<String, Outage>>,
 }
 
 impl Backoff {
@@ -35,22 +31,6 @@ impl Backoff {
     /// Forgets the failed tries of `name`.
     pub fn reset(&self, name: &str) {
         self.lock().remove(name);
-        self.note_read(name, None, Instant::now());
-    }
-
-    /// Records the error of a read that has failed for `name` alone, or ends the series of such errors.
-    /// Returns true if the series has lasted, and warns of that once.
-    pub fn note_read(&self, name: &str, error: Option<&str>, now: Instant) -> bool {
-        let mut unreadable = self.unreadable.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(error) = error else {
-            unreadable.remove(name);
-            return false;
-        };
-        let outage = unreadable.entry(name.to_owned()).or_default();
-        if outage.needs_warning(now) {
-            tracing::warn!(object = name, error, "the control plane answers, but not for this object");
-        }
-        outage.has_lasted(now)
     }
 
     /// Returns the names of all objects that wait.

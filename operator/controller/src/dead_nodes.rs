@@ -15,7 +15,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ListParams, Preconditions};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 
 use crate::events::Recorder;
 use crate::leadership::{Leadership, LeadershipLost};
@@ -81,10 +81,10 @@ impl DeadNodes {
     /// A failed read. A failed step is only logged, so that it holds no other pod back.
     pub async fn pass(&self) -> Result<usize, kube::Error> {
         let nodes = pages::all(Api::<Node>::all(self.kube.clone())).await?;
-        let mut steps = 0;
+        let (mut steps, all_attachments) = (0, OnceCell::new());
         for node in dead(&nodes, Timestamp::now()) {
             let name = node.name_any();
-            let (observed, attachments) = self.observe(&name).await?;
+            let (observed, attachments) = self.observe(&name, &all_attachments).await?;
             for (pod, step) in plan(&name, &observed) {
                 match self.take(node, pod, &step, &attachments).await {
                     Ok(()) => steps += 1,
@@ -97,8 +97,13 @@ impl DeadNodes {
         Ok(steps)
     }
 
-    /// Returns the node's pods with their volumes, and its VolumeAttachments that are not deleted yet.
-    async fn observe(&self, node: &str) -> kube::Result<(Observed, BTreeMap<ClaimName, VolumeAttachment>)> {
+    /// Returns the node's pods with their volumes, and its VolumeAttachments that are not deleted yet. All
+    /// nodes of a pass share one list of those, because a zone's nodes die together.
+    async fn observe(
+        &self,
+        node: &str,
+        all: &OnceCell<Vec<VolumeAttachment>>,
+    ) -> kube::Result<(Observed, BTreeMap<ClaimName, VolumeAttachment>)> {
         let fields = format!("spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed");
         let pods =
             Api::<Pod>::all(self.kube.clone()).list(&ListParams::default().fields(&fields)).await?.items;
@@ -112,13 +117,13 @@ impl DeadNodes {
         if volumes.is_empty() {
             return Ok(Default::default());
         }
-        let all = pages::all(Api::<VolumeAttachment>::all(self.kube.clone())).await?;
-        let attachments = all.into_iter().filter_map(|attachment| {
+        let all = all.get_or_try_init(|| pages::all(Api::all(self.kube.clone()))).await?;
+        let attachments = all.iter().filter_map(|attachment| {
             let claim =
                 claim_by_persistent_volume.get(attachment.spec.source.persistent_volume_name.as_ref()?)?;
             let stands =
                 attachment.spec.node_name == node && attachment.metadata.deletion_timestamp.is_none();
-            stands.then(|| (claim.clone(), attachment))
+            stands.then(|| (claim.clone(), attachment.clone()))
         });
         Ok((Observed { pods, volumes }, attachments.collect()))
     }

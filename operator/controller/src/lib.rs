@@ -34,6 +34,8 @@ pub mod schedules;
 pub mod settings;
 mod status_budget;
 pub mod store;
+mod triggers;
+pub mod unreadable;
 pub mod watch_cache;
 mod watch_errors;
 pub mod waves;

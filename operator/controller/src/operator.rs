@@ -14,7 +14,7 @@ use futures::StreamExt as _;
 use kube::{Api, Client};
 use kube_runtime::controller::{Config as LoopConfig, Controller};
 use kube_runtime::reflector::{ObjectRef, Store as Cache};
-use kube_runtime::watcher;
+use kube_runtime::{WatchStreamExt as _, reflector, watcher};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
@@ -30,13 +30,16 @@ use crate::kubernetes;
 use crate::leadership::Leadership;
 use crate::managed::Managed;
 use crate::meters::{self, LeaderCounts};
+use crate::pages;
 use crate::problems::Problems;
 use crate::proofs::ProofReader;
 use crate::quiesce::Quiescer;
 use crate::reconcile::{Context, reconcile_cached, retry_after_error};
 use crate::schedules::Schedules;
 use crate::store::Store;
-use crate::watch_cache::{Touched, WatchCache};
+use crate::triggers::Triggers;
+use crate::unreadable::Unreadable;
+use crate::watch_cache::WatchCache;
 use crate::watch_errors::WatchErrors;
 use crate::waves::Waves;
 
@@ -173,6 +176,7 @@ async fn lead(
         quiescer: Quiescer::new(operator.kube.clone(), leadership.clone()),
         leadership: leadership.clone(),
         backoff: Arc::clone(&backoff),
+        unreadable: Unreadable::default(),
         waves: Waves::default(),
         removals: tokio::sync::Mutex::new(()),
     });
@@ -186,12 +190,7 @@ async fn lead(
         control_loop::<StorageNode, _>(operator, Arc::clone(&context), nodes_touched, reached.clone());
     let (snapshots, snapshot_loop) =
         control_loop::<Snapshot, _>(operator, Arc::clone(&context), snapshots_touched, reached.clone());
-    let triggers = Triggers {
-        volumes: volume_triggers,
-        nodes: node_triggers,
-        snapshots: snapshot_triggers,
-        backoff: Arc::clone(&backoff),
-    };
+    let triggers = Triggers::new(volume_triggers, node_triggers, snapshot_triggers, Arc::clone(&backoff));
     let schedules =
         Schedules::new(operator.kube.clone(), operator.election.identity.clone(), leadership.clone());
     let backups = Arc::clone(&schedules.backups);
@@ -206,6 +205,7 @@ async fn lead(
         stores.keep_token(),
         keys::Check { control, stores, leadership, apiserver: &store, volumes: &volumes }.run(),
         follow(operator.control.clone(), &watch_cache, &triggers),
+        triggers.pace(),
         context.proofs.watch(&volumes, &triggers.volumes),
         count(&volumes, &nodes, &snapshots, &backoff),
         async {
@@ -254,70 +254,31 @@ where
     K: Managed,
     C: ControlPlane,
 {
-    let controller = Controller::new(Api::<K>::all(operator.kube.clone()), watcher::Config::default())
-        .with_config(LoopConfig::default().concurrency(CONCURRENCY))
-        .trigger_backoff(WatchPauses::new())
-        .reconcile_on(ReceiverStream::new(touched))
-        // Some objects show an outage of the control plane, and all catch up after it.
-        .reconcile_all_on(WatchStream::from_changes(reached).map(|_| ()));
-    let cache = controller.store();
+    let (cache, writer) = reflector::store();
+    let events = watcher(Api::<K>::all(operator.kube.clone()), watcher::Config::default());
+    let controller =
+        Controller::for_stream(events.modify(pages::slim).reflect(writer).applied_objects(), cache.clone())
+            .with_config(LoopConfig::default().concurrency(CONCURRENCY))
+            .trigger_backoff(WatchPauses::new())
+            .reconcile_on(ReceiverStream::new(touched))
+            // Some objects show an outage of the control plane, and all catch up after it.
+            .reconcile_all_on(WatchStream::from_changes(reached).map(|_| ()));
     let policy =
         |object: Arc<K>, error: &_, context: Arc<Context<C>>| retry_after_error(&*object, error, &context);
-    let (backoff, mut errors) = (Arc::clone(&context.backoff), WatchErrors::default());
+    let (shared, mut errors) = (Arc::clone(&context), WatchErrors::default());
     let run = controller.run(reconcile_cached::<K, C>, policy, context).for_each(move |result| {
         match result {
             // The error policy has logged it.
             Ok(_) | Err(kube_runtime::controller::Error::ReconcilerFailed(..)) => (),
             // The control plane triggered a name that has no object.
             Err(kube_runtime::controller::Error::ObjectNotFound(object)) => {
-                backoff.reset(&format!("{}/{}", K::WORD, object.name));
+                shared.forget(&format!("{}/{}", K::WORD, object.name));
             }
             Err(error) => errors.log(K::WORD, &error),
         }
         std::future::ready(())
     });
     (cache, run)
-}
-
-/// Channels that trigger the controllers.
-struct Triggers {
-    volumes: mpsc::Sender<ObjectRef<Volume>>,
-    nodes: mpsc::Sender<ObjectRef<StorageNode>>,
-    snapshots: mpsc::Sender<ObjectRef<Snapshot>>,
-    backoff: Arc<Backoff>,
-}
-
-impl Triggers {
-    /// The names of objects of a kind that wait to be tried again.
-    fn waiting<K: Managed>(&self) -> Vec<String> {
-        let prefix = format!("{}/", K::WORD);
-        let waiting = self.backoff.waiting();
-        waiting.iter().filter_map(|key| key.strip_prefix(&prefix)).map(str::to_owned).collect()
-    }
-
-    async fn trigger(&self, touched: Touched) {
-        let (mut volumes, mut snapshots) = (touched.volumes, touched.snapshots);
-        if touched.room {
-            volumes.extend(self.waiting::<Volume>());
-            snapshots.extend(self.waiting::<Snapshot>());
-        }
-        // The loops live as long as this future: both run in one `join`.
-        for name in volumes {
-            if self.volumes.send(ObjectRef::new(&name)).await.is_err() {
-                return;
-            }
-        }
-        for name in snapshots {
-            if self.snapshots.send(ObjectRef::new(&name)).await.is_err() {
-                return;
-            }
-        }
-        for name in touched.nodes {
-            if self.nodes.send(ObjectRef::new(&name)).await.is_err() {
-                return;
-            }
-        }
-    }
 }
 
 /// Follows the control plane's watch for as long as this process leads.

@@ -5,16 +5,26 @@
 
 use std::fmt::Debug;
 
-use kube::Api;
 use kube::api::ListParams;
+use kube::{Api, Resource};
 use serde::de::DeserializeOwned;
 
 /// Most objects in one answer of the apiserver. Further ones take another request.
 const PAGE_SIZE: u32 = 500;
 
-/// Returns all objects.
-pub(crate) async fn all<K: Clone + Debug + DeserializeOwned>(api: Api<K>) -> kube::Result<Vec<K>> {
-    select(api, ListParams::default(), Some).await
+/// Returns all objects, each [`slim`].
+pub(crate) async fn all<K: Resource + Clone + Debug + DeserializeOwned>(api: Api<K>) -> kube::Result<Vec<K>> {
+    let slimmed = |mut object| {
+        slim(&mut object);
+        Some(object)
+    };
+    select(api, ListParams::default(), slimmed).await
+}
+
+/// Drops the sets of fields from `managedFields`, which take most of an object's memory. The times of the
+/// writes stay.
+pub(crate) fn slim<K: Resource>(object: &mut K) {
+    object.meta_mut().managed_fields.iter_mut().flatten().for_each(|write| write.fields_v1 = None);
 }
 
 /// Returns what `choose` makes of the objects that `params` finds. Only one page of them is in memory at a

@@ -52,7 +52,10 @@ impl Problems<'_> {
         for (kind, plural) in KINDS {
             objects.extend(match kind {
                 "StorageNode" => extract(kind, &nodes.state()).await,
-                "Volume" => extract(kind, &volumes.state()).await,
+                "Volume" => {
+                    extract(kind, &Vec::from_iter(volumes.state().into_iter().filter(|it| !is_at_rest(it))))
+                        .await
+                }
                 "Snapshot" => extract(kind, &snapshots.state()).await,
                 "Backup" => extract(kind, &backups.get().map(Cache::state).unwrap_or_default()).await,
                 _ => {
@@ -93,6 +96,11 @@ impl Problems<'_> {
             listed => Ok(Some(listed?.iter().map(|object| Object::of(kind, &json!(object))).collect())),
         }
     }
+}
+
+/// Returns true for a Volume that can give no finding: its status is settled, and answers its last change.
+fn is_at_rest(volume: &Volume) -> bool {
+    volume.status.as_ref().is_some_and(|status| status.settled) && volume.is_observed()
 }
 
 /// Yields now and then, because the operator's other loops share this task.

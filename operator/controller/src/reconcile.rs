@@ -21,6 +21,7 @@ use crate::overwritten::REMEMBERED;
 use crate::proofs::ProofReader;
 use crate::quiesce::Quiescer;
 use crate::store::{Store, StoreError};
+use crate::unreadable::Unreadable;
 use crate::waves::Waves;
 
 /// More steps than any object needs: a finalizer, some intents, a status. At the limit the object waits for
@@ -43,11 +44,21 @@ pub struct Context<C> {
     pub leadership: Leadership,
     /// Delays of the objects that wait.
     pub backoff: Arc<Backoff>,
+    /// Objects whose reads fail.
+    pub unreadable: Unreadable,
     /// Gate for creations and deletions of volumes.
     pub waves: Waves,
     /// Lock for removals of pools and nodes. Two removals at once could each count on the other's replica of
     /// a trash entry, so a removal observes again under the lock before it sends its request.
     pub removals: Mutex<()>,
+}
+
+impl<C> Context<C> {
+    /// Forgets an object that is gone, by its [`key`].
+    pub(crate) fn forget(&self, key: &str) {
+        self.backoff.reset(key);
+        self.unreadable.reset(key);
+    }
 }
 
 /// Reason why a reconciliation was aborted. Completed steps stay, and the next one continues from there.
@@ -103,7 +114,7 @@ pub fn retry_after_error<K: Managed, C>(object: &K, error: &ReconcileError, cont
     Action::requeue(delay)
 }
 
-/// Key of an object in [`Backoff`].
+/// Key of an object in [`Backoff`] and [`Unreadable`].
 pub(crate) fn key<K: Managed>(object: &K) -> String {
     format!("{}/{}", K::WORD, object.name_any())
 }
@@ -169,7 +180,7 @@ async fn steps<K: Managed, C: ControlPlane>(
             }
             Finalizer::Remove => {
                 context.leadership.within(context.store.remove_finalizer(&object)).await??;
-                context.backoff.reset(&key(&object));
+                context.forget(&key(&object));
                 return Ok(Action::await_change());
             }
         }
@@ -228,16 +239,23 @@ async fn observe<K: Managed, C: ControlPlane>(
     context: &Context<C>,
     progress: &mut Progress,
 ) -> Seen<K::Observed> {
-    let (seen, own_error) = match context.control.cluster().await {
-        Ok(cluster) => match object.observe(&*context.control, &context.proofs).await {
-            Ok(found) => (Seen::Answered { cluster, found }, None),
-            Err(error) => (Seen::Unreachable { message: error.to_string() }, Some(error.to_string())),
-        },
-        Err(error) => (Seen::Unreachable { message: error.to_string() }, None),
+    let cluster = context.control.cluster().await;
+    let control_plane_answers = cluster.is_ok();
+    let read = async { Ok((cluster?, object.observe(&*context.control, &context.proofs).await?)) };
+    let read = read.await.map_err(|error: ControlPlaneError| error.to_string());
+    progress.is_unreadable = match &read {
+        Err(message) if control_plane_answers => {
+            context.unreadable.note(&key(object), message, tokio::time::Instant::now())
+        }
+        _ => {
+            context.unreadable.reset(&key(object));
+            false
+        }
     };
-    progress.is_unreadable =
-        context.backoff.note_read(&key(object), own_error.as_deref(), tokio::time::Instant::now());
-    seen
+    match read {
+        Ok((cluster, found)) => Seen::Answered { cluster, found },
+        Err(message) => Seen::Unreachable { message },
+    }
 }
 
 /// Publishes the events, then the status. After a crash a repeated event is only counted twice, while a

@@ -7,6 +7,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
+use std::rc::Rc;
 use std::time::Duration;
 
 use basalt_client::{Client, ClientError};
@@ -38,12 +39,12 @@ const DEADLINE: Duration = Duration::from_secs(10);
 type Parts<T> = RefCell<BTreeMap<String, T>>;
 /// Id of a `Volume` object's data, and the object's settings.
 type Owner = (String, VolumeSettings);
-/// Name of a PersistentVolume's volume, and its binding.
-type User = (String, Option<Binding>);
+/// Name of a PersistentVolume's volume, and its binding. A binding is large, so the records share it.
+type User = (String, Option<Rc<Binding>>);
 /// Labels of a claim.
 type Labels = BTreeMap<String, String>;
 /// Settings, binding and the labels of the claim, if that is known, by the id of their volume.
-type Records = BTreeMap<String, (VolumeSettings, Option<Binding>, Option<Labels>)>;
+type Records = BTreeMap<String, (VolumeSettings, Option<Rc<Binding>>, Option<Labels>)>;
 
 /// Keeps the records up to date. Never returns.
 pub(super) async fn run(objects: &Objects, mut clients: watch::Receiver<Option<Client>>) {
@@ -51,6 +52,7 @@ pub(super) async fn run(objects: &Objects, mut clients: watch::Receiver<Option<C
     let (claims, labels) = (Parts::default(), |claim: &PersistentVolumeClaim| Some(claim.labels().clone()));
     let owner =
         |object: &Volume| Some((object.status.as_ref()?.volume_id.clone()?, VolumeSettings::of(object)));
+    let user = |object: &PersistentVolume| Binding::of(object).map(|(volume, it)| (volume, it.map(Rc::new)));
     // Volumes that have lost a PersistentVolume since the last complete round.
     let unbound = RefCell::new(BTreeSet::new());
     let unbind = |(volume, _): User| {
@@ -97,7 +99,7 @@ pub(super) async fn run(objects: &Objects, mut clients: watch::Receiver<Option<C
     };
     tokio::join!(
         keep::<Volume, _>(objects, &owners, owner, disown, &changed),
-        keep::<PersistentVolume, _>(objects, &users, Binding::of, unbind, &changed),
+        keep::<PersistentVolume, _>(objects, &users, user, unbind, &changed),
         keep::<PersistentVolumeClaim, _>(objects, &claims, labels, drop, &changed),
         writing,
     );
@@ -220,6 +222,7 @@ async fn write(
     for volume in volumes.into_iter().filter(|volume| volume.lifecycle == Lifecycle::Active) {
         let Some((id, parts)) = records.remove_entry(&volume.id.to_string()) else { continue };
         let (settings, binding, labels) = parts.clone();
+        let binding = binding.map(Rc::unwrap_or_clone);
         let claim_labels = labels.unwrap_or_else(|| ClaimRecord::of(&volume).claim_labels);
         let record = ClaimRecord { volume: settings, binding, claim_labels, is_plain: false }.encode();
         if volume.claim_record.as_ref().is_some_and(|it| it.as_str() == record) {
@@ -339,7 +342,7 @@ mod tests {
         let owners = BTreeMap::from([("pvc-1".to_owned(), ("id".to_owned(), settings))]);
         let users = bound.iter().map(|claim| {
             let binding = serde_json::from_value(json!({"namespace": "shop", "claim": claim})).unwrap();
-            (format!("pv-{claim}"), ("pvc-1".to_owned(), Some(binding)))
+            (format!("pv-{claim}"), ("pvc-1".to_owned(), Some(Rc::new(binding))))
         });
         let claims = BTreeMap::from([
             ("shop/first".to_owned(), Labels::new()),

@@ -128,7 +128,8 @@ impl Installer {
         // show.
         let observed = Observed {
             cluster,
-            storage_nodes: pages::all(objects.global()).await?,
+            // The sizing of a node reads its managed fields.
+            storage_nodes: pages::select(objects.global(), Default::default(), Some).await?,
             daemon_sets: objects.list().await?,
             deployments: objects.list().await?,
             pods: objects.list().await?,

@@ -102,6 +102,7 @@ fn context(client: &Client, control: &Arc<Control>) -> Arc<Context<Control>> {
         quiescer: Quiescer::new(client.clone(), leadership.clone()),
         leadership,
         backoff: Arc::new(Backoff::default()),
+        unreadable: basalt_controller::unreadable::Unreadable::default(),
         waves: basalt_controller::waves::Waves::default(),
         removals: tokio::sync::Mutex::new(()),
     })

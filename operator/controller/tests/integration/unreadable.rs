@@ -31,12 +31,12 @@ async fn a_lasting_failure_of_one_volume_is_shown_once_and_an_outage_is_not() {
     };
     let long_ago = Instant::now().checked_sub(Duration::from_secs(30)).unwrap();
 
-    context.backoff.note_read("volume/a", Some("no answer"), long_ago);
+    context.unreadable.note("volume/a", "no answer", long_ago);
     assert_eq!(step(true, true).await, (false, false), "an outage of the whole control plane");
     assert_eq!(step(false, true).await, (false, false), "a single failure");
     assert_eq!(step(false, false).await, (false, false));
 
-    context.backoff.note_read("volume/a", Some("no answer"), long_ago);
+    context.unreadable.note("volume/a", "no answer", long_ago);
     assert_eq!(step(false, true).await, (true, true));
     assert_eq!(step(false, true).await, (false, true));
     assert_eq!(step(false, false).await, (true, false));

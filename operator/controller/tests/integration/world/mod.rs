@@ -64,6 +64,7 @@ impl World {
             quiescer: Quiescer::new(self.apiserver.client(), leadership.clone()),
             leadership,
             backoff: Arc::new(Backoff::default()),
+            unreadable: basalt_controller::unreadable::Unreadable::default(),
             waves: basalt_controller::waves::Waves::default(),
             removals: tokio::sync::Mutex::new(()),
         })
