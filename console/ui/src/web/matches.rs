@@ -5,14 +5,14 @@ use basalt_crds::schedule::Selector;
 use basalt_plan::schedule::{Observed, claims};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt as _;
-use kube::api::{Api, ListParams};
+use kube::api::Api;
 use maud::{Markup, html};
 
 use super::Clients;
 use super::actions::{ActionError, in_time, labels};
 use super::query::Query;
 use super::widgets::PAGE_ROWS;
-use crate::kubernetes::api_words;
+use crate::kubernetes::{api_words, list_all};
 use crate::monitor::State;
 use crate::words::counted;
 
@@ -59,13 +59,11 @@ pub(super) async fn list(clients: &Clients, selector: Result<Selector, ActionErr
 /// Returns the claim of each matching volume, or else its name. The monitor keeps no labels, so this lists
 /// the objects.
 async fn titles(kube: &kube::Client, selector: &Selector) -> Result<Vec<String>, ActionError> {
-    let all = ListParams::default();
-    let persistent = Api::<PersistentVolume>::all(kube.clone()).list(&all).await?;
-    let bound = Api::<PersistentVolumeClaim>::all(kube.clone()).list(&all).await?;
-    let volumes = Api::<Volume>::all(kube.clone()).list(&all).await?;
+    let persistent = list_all(Api::<PersistentVolume>::all(kube.clone())).await?;
+    let bound = list_all(Api::<PersistentVolumeClaim>::all(kube.clone())).await?;
+    let volumes = list_all(Api::<Volume>::all(kube.clone())).await?;
     let volumes = volumes.into_iter().map(|volume| (volume.name_any(), volume.into())).collect();
-    let observed =
-        Observed { volumes, claims: claims(&persistent.items, &bound.items), ..Observed::default() };
+    let observed = Observed { volumes, claims: claims(&persistent, &bound), ..Observed::default() };
     let title = |name: String| match observed.claims.get(&name) {
         Some(claim) => format!("{}/{}", claim.namespace, claim.name),
         None => name,

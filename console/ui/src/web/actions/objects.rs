@@ -3,11 +3,11 @@
 use basalt_crds::is_object_name;
 use basalt_model::VolumeId;
 use kube::ResourceExt as _;
-use kube::api::{Api, DynamicObject, ListParams};
+use kube::api::{Api, DynamicObject};
 use serde_json::Value;
 
 use super::ActionError;
-use crate::kubernetes::{DRIVER, Kind, text};
+use crate::kubernetes::{DRIVER, Kind, list_all, text};
 
 /// Annotation of the VolumeSnapshotClass that a driver uses by default.
 const DEFAULT_SNAPSHOT_CLASS: &str = "snapshot.storage.kubernetes.io/is-default-class";
@@ -128,9 +128,9 @@ pub(super) async fn claim_snapshot_of(kube: &kube::Client, name: &str) -> Result
 
 /// Lists a kind. Without its definition there are no objects.
 pub(super) async fn list(kube: &kube::Client, kind: Kind) -> Result<Vec<DynamicObject>, ActionError> {
-    match kind.api(kube, None).list(&ListParams::default()).await {
+    match list_all(kind.api(kube, None)).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
-        other => Ok(other?.items),
+        other => Ok(other?),
     }
 }
 
