@@ -54,6 +54,7 @@ mod provenance;
 mod purge;
 mod quiesce;
 mod reclaim;
+mod record_fields;
 mod record_pages;
 mod references;
 mod regions;

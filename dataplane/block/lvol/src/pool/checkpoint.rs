@@ -20,7 +20,7 @@ use super::{Inner, State, StoredPage, Volume, VolumeData};
 use crate::disk::DiskIo;
 use crate::error::{DiskFault, ReadOnlyReason};
 use crate::extent_map::FrozenMap;
-use crate::id::VolumeId;
+use crate::id::{Generation, VolumeId};
 use crate::layout::{
     DirectoryRecord, DiskRecord, PAGE_BYTES, PageNumber, Root, Superblock, TwinPointer, VolumeRecord,
 };
@@ -46,15 +46,22 @@ pub(crate) struct Checkpoint {
 
 /// Volume in a checkpoint.
 enum FrozenVolume {
-    /// Intact. Without `page` it has changed, and gets a new one.
     Intact {
-        record: Box<VolumeRecord>,
+        id: VolumeId,
+        generation: Generation,
+        page: FrozenPage,
         map: FrozenMap,
-        page: Option<Rc<StoredPage>>,
         record_pages: Option<Rc<RecordPages>>,
     },
     /// Damaged: the directory points to its old page.
     Damaged(DirectoryRecord, Rc<RetainedPages>),
+}
+
+/// Page of an intact volume in a checkpoint.
+enum FrozenPage {
+    Stored(Rc<StoredPage>),
+    /// The volume has changed, and gets a new page with this record.
+    Changed(Box<VolumeRecord>),
 }
 
 /// Encoded checkpoint.
@@ -191,7 +198,29 @@ impl Inner {
         let state = &mut *state;
         let sequence = state.checkpoints.last() + 1;
         state.journal.follow(sequence);
-        let volumes: Vec<FrozenVolume> = state.volumes.iter().filter_map(frozen).collect();
+        let last = state.checkpoints.superblock();
+        let (mut has_replicas, mut has_keys, mut has_checksums) = (false, false, false);
+        let mut volumes = Vec::with_capacity(state.volumes.len());
+        for volume in state.volumes.values() {
+            match volume {
+                Volume::Preparing(_) | Volume::Deleting(_) => {}
+                Volume::Committing(data)
+                | Volume::Ready(data)
+                | Volume::Isolated(data, _)
+                | Volume::Trash(data, _) => {
+                    has_replicas |= data.record.replica.membership.is_some();
+                    has_keys |= data.record.key.is_some();
+                    has_checksums |= data.record.checksums || data.record.id == table_id();
+                    volumes.push(FrozenVolume::of(data));
+                }
+                Volume::Damaged { directory, retained, .. } => {
+                    has_replicas |= last.has_replicas;
+                    has_keys |= last.has_keys;
+                    has_checksums |= last.has_checksums;
+                    volumes.push(FrozenVolume::Damaged(*directory, Rc::clone(retained)));
+                }
+            }
+        }
         let disks = self.records.borrow().clone();
         let extents: Vec<u64> = disks.iter().map(|disk| disk.extents).collect();
         let root = Root {
@@ -206,18 +235,6 @@ impl Inner {
             // Captured in the same step as the maps, so it covers every extent that they name.
             allocation_bitmap: Some(state.space.allocator().allocation_bitmap(&extents)),
         };
-        let has_replicas = volumes.iter().any(|volume| match volume {
-            FrozenVolume::Intact { record, .. } => record.replica.membership.is_some(),
-            FrozenVolume::Damaged(..) => state.checkpoints.superblock().has_replicas,
-        });
-        let has_keys = volumes.iter().any(|volume| match volume {
-            FrozenVolume::Intact { record, .. } => record.key.is_some(),
-            FrozenVolume::Damaged(..) => state.checkpoints.superblock().has_keys,
-        });
-        let has_checksums = volumes.iter().any(|volume| match volume {
-            FrozenVolume::Intact { record, .. } => record.checksums || record.id == table_id(),
-            FrozenVolume::Damaged(..) => state.checkpoints.superblock().has_checksums,
-        });
         Checkpoint {
             superblock: Superblock {
                 sequence,
@@ -225,7 +242,7 @@ impl Inner {
                 has_replicas,
                 has_keys,
                 has_checksums,
-                ..state.checkpoints.superblock().clone()
+                ..last.clone()
             },
             root,
             volumes,
@@ -306,36 +323,27 @@ impl Inner {
         let mut directory = Vec::with_capacity(checkpoint.volumes.len());
         let mut volume_pages = Vec::new();
         for volume in &checkpoint.volumes {
-            let (record, map, page, record_pages) = match volume {
+            let (id, generation, page, map, record_pages) = match volume {
                 FrozenVolume::Damaged(record, retained) => {
                     directory.push(*record);
                     state.damaged.push(Rc::clone(retained));
                     continue;
                 }
-                FrozenVolume::Intact { record, map, page, record_pages } => {
-                    (record, map, page, record_pages.clone())
+                FrozenVolume::Intact { id, generation, page, map, record_pages } => {
+                    (*id, *generation, page, map, record_pages.clone())
                 }
             };
             let page = match page {
-                Some(page) => Rc::clone(page),
-                None => {
+                FrozenPage::Stored(page) => Rc::clone(page),
+                FrozenPage::Changed(record) => {
                     self.encode_map(map, encoder).await?;
                     let page = encoder.volume(record, map)?;
-                    volume_pages.push((record.id, map.clone(), Rc::clone(&page)));
+                    volume_pages.push((id, map.clone(), Rc::clone(&page)));
                     page
                 }
             };
-            directory.push(DirectoryRecord {
-                volume: record.id,
-                generation: record.generation,
-                page: page.pointer,
-            });
-            state.volumes.push(DurableVolume {
-                id: record.id,
-                page: Some(page),
-                map: map.clone(),
-                record_pages,
-            });
+            directory.push(DirectoryRecord { volume: id, generation, page: page.pointer });
+            state.volumes.push(DurableVolume { id, page: Some(page), map: map.clone(), record_pages });
         }
         state.top = encoder.directory(&directory)?;
         checkpoint.root.directory = state.top.directory.last().copied();
@@ -414,37 +422,30 @@ fn is_same(data: &VolumeData, map: &FrozenMap, record: Option<&VolumeRecord>) ->
     same_root && now.levels == map.levels && record == Some(&data.record)
 }
 
-/// Captures a volume. `None`: the checkpoint does not have it.
-fn frozen((_, volume): (&VolumeId, &Volume)) -> Option<FrozenVolume> {
-    match volume {
-        Volume::Preparing(_) | Volume::Deleting(_) => None,
-        Volume::Committing(data)
-        | Volume::Ready(data)
-        | Volume::Isolated(data, _)
-        | Volume::Trash(data, _) => Some(FrozenVolume::Intact {
-            record: Box::new(data.record.clone()),
+impl FrozenVolume {
+    fn of(data: &VolumeData) -> Self {
+        let changed = || FrozenPage::Changed(Box::new(data.record.clone()));
+        Self::Intact {
+            id: data.record.id,
+            generation: data.record.generation,
+            page: data.page.clone().map_or_else(changed, FrozenPage::Stored),
             map: data.map.freeze(),
-            page: data.page.clone(),
             record_pages: data.record_pages.clone(),
-        }),
-        Volume::Damaged { directory, retained, .. } => {
-            Some(FrozenVolume::Damaged(*directory, Rc::clone(retained)))
         }
     }
-}
 
-impl FrozenVolume {
     fn id(&self) -> VolumeId {
         match self {
-            Self::Intact { record, .. } => record.id,
+            Self::Intact { id, .. } => *id,
             Self::Damaged(directory, _) => directory.volume,
         }
     }
 
+    /// Record of a volume that has changed.
     fn record(&self) -> Option<&VolumeRecord> {
         match self {
-            Self::Intact { record, .. } => Some(record),
-            Self::Damaged(..) => None,
+            Self::Intact { page: FrozenPage::Changed(record), .. } => Some(record),
+            Self::Intact { .. } | Self::Damaged(..) => None,
         }
     }
 }

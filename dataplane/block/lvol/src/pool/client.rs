@@ -24,6 +24,7 @@ use basalt_replica_wire::{ScrubRecord, Session};
 
 use self::link::Link;
 use self::view::Scope;
+use super::record_fields::key_of;
 use super::{
     Change, ChecksumStats, DiskStatus, NewPoolDisk, NewSnapshot, NewVolume, Pool, PoolHealth, PoolUsage,
     ScrubStatus, TrashedVolume, VolumeSpace, VolumeStatus,
@@ -128,10 +129,19 @@ impl PoolClient {
     /// Brings all queries up to date, [`Self::volume_space`] only `with_space`. It waits for no disk, and
     /// returns at once if the owner has not answered the last refresh.
     pub async fn refresh(&self, with_space: bool) {
+        self.refresh_within(if with_space { Scope::Space } else { Scope::Volumes }).await;
+    }
+
+    /// Does the same as [`Self::refresh`] for the queries that need no walk over the volumes.
+    pub async fn refresh_briefly(&self) {
+        self.refresh_within(Scope::Summary).await;
+    }
+
+    async fn refresh_within(&self, scope: Scope) {
         if let Route::Remote(link) = &self.0
             && !link.is_refreshing.replace(true)
         {
-            link.call(async move |_| ((), if with_space { Scope::Space } else { Scope::Volumes })).await;
+            link.call(async move |_| ((), scope)).await;
         }
     }
 
@@ -178,17 +188,23 @@ impl PoolClient {
         reserved() -> u64 = view.summary.reserved;
         reclaimable() -> u64 = view.summary.reclaimable;
         checksum_bytes() -> u64 = view.summary.checksum_bytes;
-        checksum_stats() -> ChecksumStats = view.stats.checksums.clone();
+        checksum_stats() -> ChecksumStats = view.summary.checksums.clone();
         scrub_status() -> ScrubStatus = view.stats.scrub.clone();
         usage() -> PoolUsage = view.stats.usage;
         allocated() -> Vec<(VolumeId, u64)> = view.stats.allocated.clone();
         trash() -> Vec<TrashedVolume> = view.stats.trash.clone();
         hidden_volumes() -> Vec<VolumeId> = view.stats.hidden.clone();
-        replicas() -> Vec<(VolumeId, Membership, u64)> = view.stats.replicas.clone();
+        replicas() -> Vec<(VolumeId, Membership, u64)> =
+            view.volumes.values().filter_map(|it| it.replica).collect();
+        replica(id: VolumeId) -> Option<(VolumeId, Membership, u64)> = view.volumes.get(&id)?.replica;
         volume_space() -> Vec<(VolumeId, VolumeSpace)> = view.space.volumes.clone();
         is_space_provisional() -> bool = view.space.is_provisional;
         volumes() -> Vec<(VolumeId, VolumeStatus)> = view.statuses();
         keys() -> Vec<(VolumeId, Generation, WrappedKey)> = view.keys();
+        key(id: VolumeId) -> Option<(VolumeId, Generation, WrappedKey)> =
+            key_of(view.volumes.get(&id)?.shown_record()?);
+        scrub_record(id: VolumeId) -> Option<ScrubRecord> =
+            Some(view.volumes.get(&id)?.shown_record()?.scrub);
         volume(id: VolumeId) -> Option<VolumeStatus> = view.volumes.get(&id).map(|it| it.status.clone());
         hidden_volume(id: VolumeId) -> Option<(VolumeRecord, Arc<LogicalVolume>)> =
             view.volumes.get(&id)?.ready.clone().filter(|(record, _)| record.flags.hidden);

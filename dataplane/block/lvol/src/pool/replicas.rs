@@ -115,13 +115,13 @@ impl Pool {
     #[must_use]
     pub fn replicas(&self) -> Vec<(VolumeId, Membership, u64)> {
         let state = self.inner.state.borrow();
-        let replicas = state.volumes.iter().filter_map(|(id, volume)| match volume {
-            Volume::Ready(data) | Volume::Trash(data, None) => {
-                Some((*id, data.record.replica.membership?, data.record.size))
-            }
-            _ => None,
-        });
-        replicas.collect()
+        state.volumes.values().filter_map(Volume::replica).collect()
+    }
+
+    /// One of [`Self::replicas`].
+    #[must_use]
+    pub fn replica(&self, id: VolumeId) -> Option<(VolumeId, Membership, u64)> {
+        self.inner.state.borrow().volumes.get(&id)?.replica()
     }
 
     /// Stores the record of a replica durably, as a rule with one write. The future must run to its end.
@@ -198,6 +198,13 @@ impl Pool {
 
 pub(super) fn has_lost_writes(disk: &dyn BlockDevice) -> bool {
     matches!(disk.info().condition(), Condition::WritesLost(_) | Condition::Shortened(_))
+}
+
+impl Volume {
+    pub(super) fn replica(&self) -> Option<(VolumeId, Membership, u64)> {
+        let (Self::Ready(data) | Self::Trash(data, None)) = self else { return None };
+        Some((data.record.id, data.record.replica.membership?, data.record.size))
+    }
 }
 
 impl VolumeData {

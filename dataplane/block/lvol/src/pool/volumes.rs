@@ -363,19 +363,6 @@ impl Pool {
         needed & 1_u64.checked_shl(u32::try_from(disk).unwrap_or(u32::MAX)).unwrap_or(0) != 0
     }
 
-    /// Encrypted volumes and snapshots that are in service and not hidden, each with its generation and key.
-    #[must_use]
-    pub fn keys(&self) -> Vec<(VolumeId, Generation, WrappedKey)> {
-        let state = self.inner.state.borrow();
-        let keys = state.volumes.iter().filter_map(|(id, volume)| match volume {
-            Volume::Ready(data) if !data.record.flags.hidden => {
-                Some((*id, data.record.generation, data.record.key.clone()?))
-            }
-            _ => None,
-        });
-        keys.collect()
-    }
-
     /// Ids of the hidden volumes.
     #[must_use]
     pub fn hidden_volumes(&self) -> Vec<VolumeId> {

@@ -10,6 +10,7 @@ use basalt_ids::WrappedKey;
 
 use crate::id::{ClusterId, Generation, PoolId, Revision, VolumeId};
 use crate::layout::{BootId, DiskLayout, Membership, StoredRecord, VolumeRecord};
+use crate::pool::record_fields::key_of;
 use crate::pool::replicas::has_lost_writes;
 use crate::pool::state::State;
 use crate::pool::{
@@ -55,18 +56,17 @@ pub(super) struct Summary {
     pub(super) reserved: u64,
     pub(super) reclaimable: u64,
     pub(super) checksum_bytes: u64,
+    pub(super) checksums: ChecksumStats,
 }
 
 /// Counters and lists that need such a walk.
 #[derive(Default)]
 pub(super) struct Stats {
     pub(super) usage: PoolUsage,
-    pub(super) checksums: ChecksumStats,
     pub(super) scrub: ScrubStatus,
     pub(super) allocated: Vec<(VolumeId, u64)>,
     pub(super) trash: Vec<TrashedVolume>,
     pub(super) hidden: Vec<VolumeId>,
-    pub(super) replicas: Vec<(VolumeId, Membership, u64)>,
 }
 
 /// Space of the volumes.
@@ -80,6 +80,7 @@ pub(super) struct Entry {
     pub(super) status: VolumeStatus,
     /// Record and device of a volume in service, hidden or not.
     pub(super) ready: Option<(VolumeRecord, Arc<LogicalVolume>)>,
+    pub(super) replica: Option<(VolumeId, Membership, u64)>,
     pub(super) member_record: Option<StoredRecord>,
     pub(super) is_imported: bool,
     pub(super) needed_disks: u64,
@@ -137,11 +138,14 @@ impl View {
     }
 
     pub(super) fn keys(&self) -> Vec<(VolumeId, Generation, WrappedKey)> {
-        let keys = self.volumes.iter().filter_map(|(id, entry)| match &entry.status {
-            VolumeStatus::Ready(record, _) => Some((*id, record.generation, record.key.clone()?)),
-            _ => None,
-        });
-        keys.collect()
+        self.volumes.values().filter_map(|entry| key_of(entry.shown_record()?)).collect()
+    }
+}
+
+impl Entry {
+    pub(super) fn shown_record(&self) -> Option<&VolumeRecord> {
+        let VolumeStatus::Ready(record, _) = &self.status else { return None };
+        Some(record)
     }
 }
 
@@ -175,10 +179,10 @@ impl Published {
         let pages = volume.data().and_then(|data| data.record_pages.as_ref());
         let stored = pages.map(|pages| pages.stored.borrow());
         let is_imported = pages.is_some_and(|pages| pages.is_imported.get());
-        let needed_disks = state.needed_disks(volume);
+        let (needed_disks, replica) = (state.needed_disks(volume), volume.replica());
         let is_current = self.0.get(&id).is_some_and(|sent| {
-            (sent.member_record.as_ref(), sent.is_imported, sent.needed_disks)
-                == (stored.as_deref(), is_imported, needed_disks)
+            (sent.member_record.as_ref(), sent.is_imported, sent.needed_disks, sent.replica)
+                == (stored.as_deref(), is_imported, needed_disks, replica)
                 && match (&sent.ready, ready) {
                     (Some(sent), Some((record, device))) => sent.0 == *record && Arc::ptr_eq(&sent.1, device),
                     (None, None) => is_same_absence(&sent.status, &volume.status()),
@@ -191,6 +195,7 @@ impl Published {
         let entry = Arc::new(Entry {
             status: volume.status(),
             ready: ready.map(|(record, device)| (record.clone(), Arc::clone(device))),
+            replica,
             member_record: stored.as_deref().cloned(),
             is_imported,
             needed_disks,
@@ -228,6 +233,7 @@ impl Summary {
             reserved: pool.reserved(),
             reclaimable: pool.reclaimable(),
             checksum_bytes: pool.checksum_bytes(),
+            checksums: pool.checksum_stats(),
         }
     }
 }
@@ -236,12 +242,10 @@ impl Stats {
     fn of(pool: &Pool) -> Self {
         Self {
             usage: pool.usage(),
-            checksums: pool.checksum_stats(),
             scrub: pool.scrub_status(),
             allocated: pool.allocated(),
             trash: pool.trash(),
             hidden: pool.hidden_volumes(),
-            replicas: pool.replicas(),
         }
     }
 }
