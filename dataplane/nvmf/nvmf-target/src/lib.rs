@@ -31,6 +31,7 @@ mod queue;
 mod reply;
 mod reservation;
 mod subsystem;
+mod subsystem_table;
 mod target;
 
 pub use abort::AbortRequest;

@@ -1,6 +1,6 @@
 //! Target: all subsystems of a process, and their listeners.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,6 +20,7 @@ use crate::changes::Changes;
 use crate::discovery::ListenerAddress;
 use crate::namespace::{Backing, Namespace, NamespaceIdentity, NamespaceParts, Nsid};
 use crate::subsystem::{Subsystem, SubsystemConfig, SubsystemError};
+use crate::subsystem_table::SubsystemTable;
 
 /// Most subsystems of replicas. Each copy of a snapshot has one too. Adding a further one is refused.
 const REPLICAS_MAX: usize = 65_536;
@@ -114,7 +115,7 @@ pub(crate) enum Found {
 
 #[derive(Default)]
 struct State {
-    subsystems: BTreeMap<Nqn, Arc<Subsystem>>,
+    subsystems: SubsystemTable,
     /// Names of volumes that were deleted, the latest last.
     deleted: VecDeque<Nqn>,
     listeners: Vec<ListenerAddress>,
@@ -276,17 +277,19 @@ impl Target {
     fn insert(&self, subsystem: &Arc<Subsystem>) -> Result<(), TargetError> {
         let nqn = subsystem.config().nqn.clone();
         let mut state = self.state();
-        if state.subsystems.contains_key(&nqn) || nqn.as_str() == DISCOVERY_NQN {
+        if state.subsystems.get(nqn.as_str()).is_some() || nqn.as_str() == DISCOVERY_NQN {
             return Err(TargetError::SubsystemExists(nqn));
         }
-        let alike = |other: &&Arc<Subsystem>| other.handler().is_some() == subsystem.handler().is_some();
-        let max = if subsystem.handler().is_some() { REPLICAS_MAX } else { self.options.subsystems_max };
-        if state.subsystems.len() >= max && state.subsystems.values().filter(alike).count() >= max {
+        let (alike, max) = match subsystem.handler() {
+            Some(_) => (&mut state.subsystems.of_replicas, REPLICAS_MAX),
+            None => (&mut state.subsystems.of_hosts, self.options.subsystems_max),
+        };
+        if alike.len() >= max {
             return Err(TargetError::SubsystemLimit(max));
         }
+        alike.insert(nqn.clone(), Arc::clone(subsystem));
         // A deleted volume may be restored.
         state.deleted.retain(|deleted| *deleted != nqn);
-        state.subsystems.insert(nqn, Arc::clone(subsystem));
         drop(state);
         self.changed_discovery();
         Ok(())
@@ -298,8 +301,7 @@ impl Target {
     /// # Errors
     /// [`TargetError::NoSubsystem`].
     pub fn remove_subsystem(&self, nqn: &Nqn) -> Result<Vec<Arc<Namespace>>, TargetError> {
-        let removed = self.state().subsystems.remove(nqn);
-        let Some(subsystem) = removed else { return Err(TargetError::NoSubsystem(nqn.clone())) };
+        let subsystem = self.state().subsystems.remove(nqn).ok_or(TargetError::NoSubsystem(nqn.clone()))?;
         subsystem.end();
         self.note_removed(&subsystem);
         let namespaces = subsystem.namespaces().to_vec();
@@ -342,9 +344,14 @@ impl Target {
         self.state().subsystems.get(nqn).cloned()
     }
 
-    /// All subsystems, ascending by name.
+    /// Subsystems that serve hosts, ascending by name.
     pub fn subsystems(&self) -> Vec<Arc<Subsystem>> {
-        self.state().subsystems.values().cloned().collect()
+        self.state().subsystems.of_hosts.values().cloned().collect()
+    }
+
+    /// Number of all subsystems, with those of replicas.
+    pub fn subsystem_count(&self) -> usize {
+        self.state().subsystems.len()
     }
 
     /// Sets who may connect to a subsystem; controllers of hosts that no longer may end.
@@ -575,18 +582,18 @@ impl Target {
     /// The discovery log page that `host` sees, which has reached `here`.
     pub(crate) fn discovery_page(&self, host: &Nqn, peer: Option<IpAddr>, here: Option<IpAddr>) -> Vec<u8> {
         let state = self.state();
-        let visible = state.subsystems.values().filter(|one| one.handler().is_none() && one.allows(host));
+        let visible = state.subsystems.of_hosts.values().filter(|one| one.allows(host));
         let visible: Vec<_> = visible
             .filter(|one| one.allows_address(host, peer))
             .map(|one| (one.config().nqn.clone(), one.referrals(), one.tls_keys(host).is_some()))
             .collect();
-        let terms = |nqn: &Nqn, at| state.subsystems.get(nqn)?.check_listener(Some(at)).ok();
+        let terms = |nqn: &Nqn, at| state.subsystems.of_hosts.get(nqn)?.check_listener(Some(at)).ok();
         crate::discovery::page(state.discovery_generation, &visible, &state.listeners, here, terms)
     }
 }
 
 impl fmt::Debug for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Target").field("subsystems", &self.state().subsystems.len()).finish_non_exhaustive()
+        f.debug_struct("Target").field("subsystems", &self.subsystem_count()).finish_non_exhaustive()
     }
 }

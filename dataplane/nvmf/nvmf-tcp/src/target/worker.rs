@@ -1,5 +1,6 @@
 //! Poller that runs a target's connections on a reactor.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,8 +33,8 @@ const TICK: Duration = Duration::from_millis(100);
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
 /// Turns in which an idle connection is still polled; after that its socket's readiness is awaited.
 const IDLE_TURNS: u32 = 64;
-/// Ticks between the checks of a link's idle queues. A node has thousands, and their only timeout is long.
-const LINK_TICKS: u64 = 10;
+/// Interval of the checks of a link's idle queues. A node has thousands, and their only timeout is long.
+const LINK_TICK: Duration = Duration::from_secs(3);
 
 /// Listeners, connections and device channels of one reactor.
 pub(super) struct Worker {
@@ -46,9 +47,13 @@ pub(super) struct Worker {
     sessions: Slab<Session>,
     /// Sessions that are polled in every turn.
     active: Vec<usize>,
+    /// Sessions that may be a host's. Each tick visits them, and drops those that are gone or are links.
+    hosts: BTreeSet<usize>,
     /// Tokens of sessions whose sockets became ready.
     ready: ReadyList,
     tokens: Vec<u64>,
+    /// Empty list, whose memory each refresh uses.
+    visited: Vec<usize>,
     admission: Rc<Admission>,
     log: HostLog,
     io_queues: usize,
@@ -58,7 +63,7 @@ pub(super) struct Worker {
     completions: Vec<Completion>,
     version: u64,
     next_tick: Instant,
-    ticks: u64,
+    next_link_tick: Instant,
     refused: u64,
 }
 
@@ -108,7 +113,7 @@ impl Worker {
             // Not the present one: earlier changes are taken over in the first turn.
             version: 0,
             next_tick: handle.now() + TICK,
-            ticks: 0,
+            next_link_tick: handle.now() + LINK_TICK,
             channels: NamespaceChannels::new(handle.clone()),
             received: ReceiveMemory::new(handle.buffers().clone()),
             admission: Admission::of(handle, transfer_bytes_max),
@@ -120,8 +125,10 @@ impl Worker {
             user_listeners: Vec::new(),
             sessions: Slab::new(),
             active: Vec::new(),
+            hosts: BTreeSet::new(),
             ready: ReadyList::new(),
             tokens: Vec::new(),
+            visited: Vec::new(),
             log: HostLog::default(),
             io_queues: 0,
             load: ReactorLoad::default(),
@@ -366,11 +373,19 @@ impl Worker {
         }
         self.version = version;
         let mut sessions = std::mem::take(&mut self.sessions);
-        self.ticks += u64::from(due);
-        let visits_all = changed || self.ticks.is_multiple_of(LINK_TICKS);
-        for (token, session) in
-            sessions.iter_mut().filter(|(_, one)| visits_all || one.active.is_some() || !one.permit.is_link())
-        {
+        let links_due = due && now >= self.next_link_tick;
+        if links_due {
+            self.next_link_tick = now + LINK_TICK;
+        }
+        let mut tokens = std::mem::take(&mut self.visited);
+        self.hosts.retain(|token| sessions.get(*token).is_some_and(|session| !session.permit.is_link()));
+        if changed || links_due {
+            tokens.extend(sessions.iter().map(|(token, _)| token));
+        } else {
+            tokens.extend(self.hosts.iter().chain(self.active.iter().filter(|it| !self.hosts.contains(it))));
+        }
+        for token in tokens.drain(..) {
+            let Some(session) = sessions.get_mut(token) else { continue };
             if due {
                 if now.since(session.connection.opened) >= self.options.connect_timeout {
                     session.connection.sender.wire.time_out();
@@ -387,13 +402,15 @@ impl Worker {
                 self.active.push(token);
             }
         }
-        self.sessions = sessions;
+        (self.sessions, self.visited) = (sessions, tokens);
         if due {
             self.next_tick = now + TICK;
             self.log.tick(now);
         }
-        if !self.sessions.is_empty() || self.log.is_pending() {
+        if !self.hosts.is_empty() || !self.active.is_empty() || self.log.is_pending() {
             self.handle.wake_at(self.next_tick);
+        } else if !self.sessions.is_empty() {
+            self.handle.wake_at(self.next_tick.max(self.next_link_tick));
         }
     }
 
@@ -462,6 +479,7 @@ impl Worker {
         }
         let queue = queue.woken_by(waker).only_for_links(permit.is_candidate());
         let connection = Connection::new(wire, index.key(), queue, quota, self.handle.now(), &self.options);
+        self.hosts.insert(index.key());
         index.insert(Session {
             connection,
             listener,

@@ -171,7 +171,7 @@ fn a_first_link_whose_key_is_missing_holds_up_no_other_and_gets_nothing_from_the
 fn a_node_exports_the_replicas_of_1000_volumes_and_5000_snapshots() {
     let (target, device) = (Target::new(TargetOptions::default()), ram());
     (0..6000).for_each(|number| export(&target, &replica(number, address(0)), device.clone()));
-    assert_eq!(target.subsystems().len(), 6000);
+    assert_eq!(target.subsystem_count(), 6000);
 }
 
 /// Time for which this thread has run (Documentation/scheduler/sched-stats.rst).
