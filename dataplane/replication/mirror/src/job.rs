@@ -83,7 +83,7 @@ impl Job {
         if result != Err(IoError::Fenced) && !planted!("mirror-lease-checked-only-at-submit") {
             // Read the clock afresh: the process may have been paused since this reactor turn began.
             result = self
-                .wait(|replica_set| self.queue.has_authority(replica_set, handle.precise_now()))
+                .wait(|replica_set| self.queue.shared.has_authority(replica_set, handle.precise_now()))
                 .await
                 .and(result);
         }
@@ -255,7 +255,8 @@ impl Job {
             self.hint(span, operation);
             self.mark(span).await?;
         }
-        self.wait(|replica_set| self.queue.has_authority(replica_set, self.queue.handle.now())).await?;
+        self.wait(|replica_set| self.queue.shared.has_authority(replica_set, self.queue.handle.now()))
+            .await?;
         if self.queue.replica_set().phase == Phase::Serving { Ok(claim) } else { Err(IoError::Fenced) }
     }
 
@@ -337,7 +338,7 @@ impl Job {
         shared.wake_tasks.notify();
         let is_recorded = || shared.may_cache.load(SeqCst) || planted!("mirror-cached-write-not-recorded");
         self.wait(|replica_set| {
-            is_recorded() && self.queue.has_authority(replica_set, self.queue.handle.now())
+            is_recorded() && self.queue.shared.has_authority(replica_set, self.queue.handle.now())
         })
         .await
     }
@@ -431,7 +432,8 @@ impl Job {
                 return Some(Ok(()));
             }
             let now = self.queue.handle.now();
-            (self.is_overdue() && !self.queue.has_authority(replica_set, now)).then_some(Err(IoError::Fenced))
+            (self.is_overdue() && !self.queue.shared.has_authority(replica_set, now))
+                .then_some(Err(IoError::Fenced))
         })
     }
 

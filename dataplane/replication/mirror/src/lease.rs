@@ -1,7 +1,7 @@
 //! Expiry of leases, as all reactors read it.
 //!
-//! The renewal of a [pair](crate::pair) stores one time and touches no mirror. Requests read that time
-//! through their queue's [`LeaseCopy`].
+//! The renewal of a [pair](crate::pair) stores one time and touches no mirror. Requests read the mirror's own
+//! copy of the expiry. The first request that finds the copy run out renews it, about once a second.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
@@ -31,7 +31,7 @@ pub(crate) fn next_renewal(after: Instant) -> Instant {
 pub(crate) struct Lease(Mutex<Expiries>);
 
 /// Expiries in nanoseconds. The later one counts.
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct Expiries {
     own: u64,
     pair: Option<Arc<AtomicU64>>,
@@ -49,62 +49,43 @@ impl Lease {
         let mut expiries = lock(&self.0);
         expiries.own = expiries.own.max(expiry(sent));
     }
+
+    /// Has the lease follow the expiry of a pair, or of none. It keeps what the former pair has given it so
+    /// far.
+    pub(crate) fn follow(&self, pair: Option<Arc<AtomicU64>>) {
+        let mut expiries = lock(&self.0);
+        *expiries = Expiries { own: expiries.latest(), pair };
+    }
 }
 
 /// Leases of the required replicas of a mirror.
 #[derive(Default)]
 pub(crate) struct RequiredLeases {
     leases: Mutex<Vec<Arc<Lease>>>,
-    /// Earliest expiry when the leases were last replaced, in nanoseconds.
+    /// Earliest expiry when it was last computed, in nanoseconds. It is written under the lock of `leases`,
+    /// and never too late, because no lease gets shorter.
     end: AtomicU64,
-    /// Counter of the changes after which a [`LeaseCopy`] is stale.
-    changes: AtomicU64,
-}
-
-/// Copy of the required leases that one queue reads without a lock.
-#[derive(Default)]
-pub(crate) struct LeaseCopy {
-    changes: u64,
-    expiries: Vec<Expiries>,
 }
 
 impl RequiredLeases {
-    /// Replaces the leases, and returns the expiry that the former ones had when they were set.
-    pub(crate) fn replace(&self, new: Vec<Arc<Lease>>) -> u64 {
+    /// Replaces the leases.
+    pub(crate) fn replace(&self, new: Vec<Arc<Lease>>) {
         let mut leases = lock(&self.leases);
         *leases = new;
-        self.changes.fetch_add(1, SeqCst);
-        self.end.swap(earliest(&leases), SeqCst)
+        self.end.store(earliest(&leases), SeqCst);
     }
 
-    /// Has a lease of this mirror follow the expiry of a pair, or of none. It keeps what the former pair has
-    /// given it so far.
-    pub(crate) fn follow(&self, lease: &Lease, pair: Option<Arc<AtomicU64>>) {
-        let mut expiries = lock(&lease.0);
-        *expiries = Expiries { own: expiries.latest(), pair };
-        self.changes.fetch_add(1, SeqCst);
-    }
-
-    /// True if there are leases, and all are valid at `now`. This may take locks.
+    /// True if there are leases, and all are valid at `now`.
     pub(crate) fn are_valid(&self, now: Instant) -> bool {
-        now.as_nanos() < self.end.load(SeqCst) || now.as_nanos() < earliest(&lock(&self.leases))
+        now.as_nanos() < self.end.load(SeqCst) || now.as_nanos() < self.compute_end()
     }
 
-    /// Answers as [`Self::are_valid`] does, but takes locks only if `copy` is stale.
-    pub(crate) fn are_valid_by(&self, copy: &mut LeaseCopy, now: Instant) -> bool {
-        if now.as_nanos() < self.end.load(SeqCst) {
-            return true;
-        }
-        loop {
-            let end = copy.expiries.iter().map(Expiries::latest).min().unwrap_or(0);
-            // The counter is read last: it changes before a pair stores an expiry that leaves a session out.
-            let changes = self.changes.load(SeqCst);
-            if changes == copy.changes {
-                return now.as_nanos() < end;
-            }
-            let expiries = lock(&self.leases).iter().map(|lease| lock(&lease.0).clone()).collect();
-            *copy = LeaseCopy { changes, expiries };
-        }
+    #[cold]
+    fn compute_end(&self) -> u64 {
+        let leases = lock(&self.leases);
+        let end = earliest(&leases);
+        self.end.store(end, SeqCst);
+        end
     }
 }
 
@@ -124,32 +105,27 @@ mod tests {
     fn a_lease_has_the_renewals_of_a_pair_only_until_it_leaves() {
         let (lease, pair) = (Arc::<Lease>::default(), Arc::new(AtomicU64::new(10)));
         let required = RequiredLeases::default();
-        let mut copy = LeaseCopy::default();
-        let mut is_valid = |nanos| {
-            let now = Instant::from_nanos(nanos);
-            assert_eq!(required.are_valid_by(&mut copy, now), required.are_valid(now));
-            required.are_valid(now)
-        };
+        let is_valid = |nanos| required.are_valid(Instant::from_nanos(nanos));
         required.replace(vec![Arc::clone(&lease)]);
         assert!(!is_valid(0));
-        required.follow(&lease, Some(Arc::clone(&pair)));
+        lease.follow(Some(Arc::clone(&pair)));
         assert!(is_valid(9) && !is_valid(10));
         pair.store(20, SeqCst);
-        required.follow(&lease, None);
+        lease.follow(None);
         pair.store(30, SeqCst);
         assert!(is_valid(19) && !is_valid(20));
     }
 
     #[test]
-    fn a_copy_sees_the_renewal_of_a_pair_without_a_lock() {
+    fn only_the_first_request_after_the_known_expiry_takes_a_lock() {
         let (lease, pair) = (Arc::<Lease>::default(), Arc::new(AtomicU64::new(10)));
-        let (required, mut copy) = (RequiredLeases::default(), LeaseCopy::default());
+        let required = RequiredLeases::default();
+        lease.follow(Some(Arc::clone(&pair)));
         required.replace(vec![Arc::clone(&lease)]);
-        required.follow(&lease, Some(Arc::clone(&pair)));
-        assert!(required.are_valid_by(&mut copy, Instant::from_nanos(9)));
-        // Whoever took the lock would find no lease.
-        lock(&required.leases).clear();
         pair.store(20, SeqCst);
-        assert!(required.are_valid_by(&mut copy, Instant::from_nanos(19)));
+        assert!(required.are_valid(Instant::from_nanos(10)));
+        // A request that took the lock would find no lease.
+        lock(&required.leases).clear();
+        assert!(required.are_valid(Instant::from_nanos(19)));
     }
 }

@@ -2,8 +2,9 @@
 //! (docs/internals/replication-protocol.md, "Pairs").
 //!
 //! One task renews a pair, and stores one expiry that the [leases](crate::lease) of its sessions follow. A
-//! session stops following before any renewal that does not cover it is stored. A pair ends no session: after
-//! any trouble, it wakes the sessions, and they renew their own leases.
+//! session stops following before any renewal that does not cover it is stored. A pair ends no session: if a
+//! renewal fails or stays unanswered, it wakes the sessions, and they renew their own leases. A renewal that
+//! is only late is repeated on another link, so that a slow node does not get a call for each volume.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,12 +17,21 @@ use std::time::Duration;
 use basalt_clock::{Instant, mark, planted};
 use basalt_reactor::Handle;
 use basalt_replica_wire::{Call, CallError, Link, PairCall, PairRoute, Reply};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 
 use crate::lease::{Lease, expiry, next_renewal};
+use crate::settings::PAUSE_MIN;
 use crate::shared::Shared;
 
 /// Time after which a renewal is late. The former lease then still has more than half a second.
 pub(crate) const LATE_AFTER: Duration = Duration::from_millis(200);
+/// Ticks of that length for which a renewal is awaited, before the sessions renew their own leases. They can
+/// still do so in time.
+const TICKS_MAX: u32 = 3;
+/// The same after a renewal that was late or failed, and if this process is slow itself. A pause of this
+/// process counts as one tick.
+const SLOW_TICKS_MAX: u32 = 13;
 
 /// Pairs of a reactor. Each is kept alive by its slots.
 type Pairs = RefCell<BTreeMap<PairRoute, Weak<Pair>>>;
@@ -45,6 +55,8 @@ struct Pair {
     /// Run of the granting side, from its first answer.
     run: Cell<Option<u64>>,
     state: Cell<State>,
+    /// True unless the last renewal was granted in its first tick.
+    is_slow: Cell<bool>,
     /// Expiry in nanoseconds.
     end: Arc<AtomicU64>,
     entries: RefCell<BTreeMap<u64, Entry>>,
@@ -57,9 +69,9 @@ struct Pair {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    Prompt,
-    /// The last renewal had no answer in time.
-    Late,
+    Renewed,
+    /// The last renewal had no answer in this time.
+    Unanswered(Duration),
     /// The link of the last renewal failed.
     Failed,
     /// The pair has no sessions, and takes none.
@@ -78,7 +90,7 @@ impl PairSlot {
         let ticket = pair.last_ticket.get() + 1;
         pair.last_ticket.set(ticket);
         if planted!("mirror-pair-covers-before-join") {
-            mirror.leases.follow(lease, Some(Arc::clone(&pair.end)));
+            lease.follow(Some(Arc::clone(&pair.end)));
         }
         let (link, lease, mirror) = (Rc::clone(link), Arc::clone(lease), Arc::clone(mirror));
         pair.entries.borrow_mut().insert(ticket, Entry { link, lease, mirror, has_joined: false });
@@ -96,7 +108,7 @@ impl PairSlot {
             && let Some(entry) = self.pair.entries.borrow_mut().get_mut(&self.ticket)
         {
             entry.has_joined = true;
-            entry.mirror.leases.follow(&entry.lease, Some(Arc::clone(&self.pair.end)));
+            entry.lease.follow(Some(Arc::clone(&self.pair.end)));
         }
     }
 
@@ -107,12 +119,12 @@ impl PairSlot {
 
     /// True while the session need not renew its own lease. The mirror's tasks are woken when that ends.
     pub(crate) fn is_renewed(&self) -> bool {
-        self.pair.state.get() == State::Prompt && self.is_held()
+        self.pair.state.get() == State::Renewed && self.is_held()
     }
 
     /// Time for which the pair's last renewal has waited in vain.
     pub(crate) fn waited(&self) -> Duration {
-        if self.pair.state.get() == State::Late { LATE_AFTER } else { Duration::ZERO }
+        if let State::Unanswered(waited) = self.pair.state.get() { waited } else { Duration::ZERO }
     }
 }
 
@@ -130,7 +142,8 @@ impl Pair {
             let pair = Rc::new(Self {
                 id: handle.random_u64(),
                 run: Cell::new(None),
-                state: Cell::new(State::Prompt),
+                state: Cell::new(State::Renewed),
+                is_slow: Cell::new(false),
                 end: Arc::default(),
                 entries: RefCell::default(),
                 last_ticket: Cell::new(0),
@@ -154,31 +167,56 @@ impl Pair {
         }
     }
 
+    /// Renews the lease, as of the time `sent`. The call is repeated on the next link after 1, 3 and 7 ticks,
+    /// and the first answer counts.
     async fn renew(&self, handle: &Handle, sent: Instant) {
-        let Some((carrier, link)) = self.carrier() else { return };
         let left = self.left.borrow().clone();
-        let named = left.len();
-        let call = link.call(Call::Pair(PairCall::Renew { pair: self.id, left }));
-        match handle.timeout(LATE_AFTER, call).await {
-            Some(Ok(Reply::Pair(grant))) => {
-                if self.accepts(grant.run) {
-                    self.left.borrow_mut().drain(..named);
-                    let ended = grant.ended.into_iter().filter(|_| !planted!("mirror-pair-keeps-ended"));
-                    ended.for_each(|ticket| self.remove(ticket));
-                    self.extend(handle, sent);
-                }
+        let (mut calls, mut carriers) = (FuturesUnordered::new(), Vec::new());
+        let was_slow = self.is_slow.replace(true);
+        for tick in 1..=SLOW_TICKS_MAX {
+            if tick.is_power_of_two()
+                && let Some((carrier, link)) = self.carrier_after(carriers.last().copied())
+            {
+                let (call, earlier) = (PairCall::Renew { pair: self.id, left: left.clone() }, carriers.len());
+                calls.push(link.call(Call::Pair(call)).map(move |answer| (earlier, answer)));
+                carriers.push(carrier);
             }
-            Some(Ok(_) | Err(CallError::NoSession)) => self.dissolve(),
-            Some(Err(_)) => self.fall_back(carrier, State::Failed),
-            None if planted!("mirror-unanswered-pair-renewal-counts") => self.extend(handle, sent),
-            None => self.fall_back(carrier, State::Late),
+            match handle.timeout(LATE_AFTER, calls.next()).await {
+                // The pair has no session yet.
+                Some(None) => return self.is_slow.set(false),
+                Some(Some((earlier, Ok(Reply::Pair(grant))))) => {
+                    if self.accepts(grant.run) {
+                        self.is_slow.set(tick > 1);
+                        self.left.borrow_mut().drain(..left.len());
+                        let ended = grant.ended.iter().filter(|_| !planted!("mirror-pair-keeps-ended"));
+                        // A link that a later one has overtaken may have stalled.
+                        ended.chain(&carriers[..earlier]).for_each(|ticket| self.remove(*ticket));
+                        self.extend(handle, sent);
+                    }
+                    return;
+                }
+                Some(Some((_, Ok(_) | Err(CallError::NoSession)))) => return self.dissolve(),
+                Some(Some((earlier, Err(_)))) => return self.fall_back(&carriers[..=earlier], State::Failed),
+                None if planted!("mirror-unanswered-pair-renewal-counts") => {
+                    return self.extend(handle, sent);
+                }
+                None if tick == TICKS_MAX
+                    && !was_slow
+                    && handle.now() < sent + LATE_AFTER * tick + PAUSE_MIN =>
+                {
+                    return self.fall_back(&carriers, State::Unanswered(LATE_AFTER * tick));
+                }
+                None => {}
+            }
         }
+        self.fall_back(&carriers, State::Unanswered(LATE_AFTER * SLOW_TICKS_MAX));
     }
 
-    /// Returns the ticket and link of the oldest session.
-    fn carrier(&self) -> Option<(u64, Rc<dyn Link>)> {
+    /// Returns the ticket and link of the oldest session that is younger than `last`.
+    fn carrier_after(&self, last: Option<u64>) -> Option<(u64, Rc<dyn Link>)> {
         let entries = self.entries.borrow();
-        let (ticket, entry) = entries.iter().find(|(_, entry)| entry.has_joined)?;
+        let (ticket, entry) =
+            entries.range(last.map_or(0, |last| last + 1)..).find(|(_, it)| it.has_joined)?;
         Some((*ticket, Rc::clone(&entry.link)))
     }
 
@@ -193,21 +231,21 @@ impl Pair {
     }
 
     fn extend(&self, handle: &Handle, sent: Instant) {
-        self.enter(State::Prompt);
+        self.enter(State::Renewed);
         if self.entries.borrow().len() > 1 {
             mark!("mirror-pair-shared");
         }
         // The clock is read after the store, so a request that has found the lease expired is woken.
         if self.end.swap(expiry(sent), SeqCst) <= handle.precise_now().as_nanos() {
-            self.wake_all();
+            self.entries.borrow().values().for_each(|entry| entry.mirror.note_lease());
         }
     }
 
-    /// Has all sessions renew their own leases. The carrier leaves, because its link may have stalled.
-    fn fall_back(&self, carrier: u64, state: State) {
+    /// Has all sessions renew their own leases. The carriers leave, because their links may have stalled.
+    fn fall_back(&self, carriers: &[u64], state: State) {
         self.enter(state);
-        self.remove(carrier);
-        self.wake_all();
+        carriers.iter().for_each(|carrier| self.remove(*carrier));
+        self.entries.borrow().values().for_each(|entry| entry.mirror.wake_tasks.notify());
     }
 
     fn enter(&self, state: State) {
@@ -228,18 +266,11 @@ impl Pair {
         self.state.set(State::Ended);
         self.entries.take().into_values().for_each(Entry::leave);
     }
-
-    fn wake_all(&self) {
-        for entry in self.entries.borrow().values() {
-            entry.mirror.wake_jobs.notify();
-            entry.mirror.wake_tasks.notify();
-        }
-    }
 }
 
 impl Entry {
     fn leave(self) {
-        self.mirror.leases.follow(&self.lease, None);
+        self.lease.follow(None);
         self.mirror.wake_tasks.notify();
     }
 }

@@ -19,9 +19,8 @@ use basalt_dma::Payload;
 use basalt_reactor::{Handle, PollerId, Progress, Task};
 use slab::Slab;
 
-use crate::lease::LeaseCopy;
 use crate::settings::DEADLINE_TICKS;
-use crate::shared::{MASK_BITS, Peer, ReplicaMask, ReplicaSet, Shared, gives_authority, indexes};
+use crate::shared::{MASK_BITS, Peer, ReplicaMask, ReplicaSet, Shared, indexes};
 use crate::span::{Span, to_usize};
 
 /// Flow-control window of a replica, in requests and in bytes. Further requests wait in the mirror, where
@@ -38,7 +37,6 @@ pub(crate) struct Queue {
     pub(crate) handle: Handle,
     pub(crate) shared: Arc<Shared>,
     state: RefCell<State>,
-    leases: RefCell<LeaseCopy>,
     /// Task that other reactors wake when the shared state changes. That also wakes this reactor.
     listener: Cell<Option<Task<()>>>,
     poller: Cell<Option<PollerId>>,
@@ -108,8 +106,8 @@ struct ReplicaQueue {
 
 impl Queue {
     pub(crate) fn new(handle: &Handle, shared: Arc<Shared>) -> Rc<Self> {
-        let (state, leases, listener, poller) = Default::default();
-        let queue = Rc::new(Self { handle: handle.clone(), shared, state, leases, listener, poller });
+        let (state, listener, poller) = Default::default();
+        let queue = Rc::new(Self { handle: handle.clone(), shared, state, listener, poller });
         let weak = Rc::downgrade(&queue);
         queue.listener.set(Some(handle.spawn(poll_fn(move |context| {
             let Some(queue) = weak.upgrade() else { return Poll::Ready(()) };
@@ -138,11 +136,6 @@ impl Queue {
     /// Returns the current replica set.
     pub(crate) fn replica_set(&self) -> ReplicaSet {
         self.state.borrow_mut().follow(&self.shared)
-    }
-
-    /// Answers as [`Shared::has_authority`] does, without a lock.
-    pub(crate) fn has_authority(&self, replica_set: ReplicaSet, now: Instant) -> bool {
-        gives_authority(replica_set, self.shared.leases.are_valid_by(&mut self.leases.borrow_mut(), now))
     }
 
     pub(crate) fn peer(&self, index: usize) -> Option<Arc<Peer>> {

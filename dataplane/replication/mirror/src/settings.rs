@@ -7,6 +7,8 @@ use crate::span::{CLEAR_EDGE_BYTES, SEGMENT_BYTES_MAX};
 /// Timer ticks per deadline. A pause of the target's own process counts as one tick however long it lasts, so
 /// no replica is blamed for it.
 pub(crate) const DEADLINE_TICKS: u8 = 8;
+/// Delay of a timer that shows a pause or a shortage of CPU time in this process.
+pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(50);
 
 /// Timeouts and sizes of a mirror.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

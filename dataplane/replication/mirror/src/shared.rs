@@ -1,7 +1,7 @@
 //! State of one mirror that its coordinator and the queues of all reactors share.
 //!
-//! Requests read atomics only. A queue keeps copies of the [`View`] and of the leases, and takes their
-//! mutexes only after a change.
+//! Requests read atomics only. A queue keeps a copy of the [`View`], and takes its mutex only after a
+//! change. The [leases](crate::lease) are locked about once a second.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -109,12 +109,6 @@ impl View {
     }
 }
 
-/// True if a mirror with this replica set [has authority](Shared::has_authority).
-pub(crate) fn gives_authority(replica_set: ReplicaSet, has_leases: bool) -> bool {
-    let has_all_required = replica_set.has_all_required() || planted!("mirror-acknowledge-before-commit");
-    has_all_required && (has_leases || planted!("mirror-lease-never-expires"))
-}
-
 /// State that all reactors share. Requests use the geometry and the bitmaps only under the range lock, and
 /// growth locks the whole volume.
 pub(crate) struct Shared {
@@ -220,7 +214,16 @@ impl Shared {
     /// True if the mirror may serve at `now`: every required replica has a session and a valid lease. Then no
     /// successor can be serving, and any successor will find all that the live replicas have.
     pub(crate) fn has_authority(&self, replica_set: ReplicaSet, now: Instant) -> bool {
-        gives_authority(replica_set, self.leases.are_valid(now))
+        let has_all_required = replica_set.has_all_required() || planted!("mirror-acknowledge-before-commit");
+        has_all_required && (self.leases.are_valid(now) || planted!("mirror-lease-never-expires"))
+    }
+
+    /// Wakes those that may wait for a lease: requests, and of the tasks only the takeover.
+    pub(crate) fn note_lease(&self) {
+        self.wake_jobs.notify();
+        if self.replica_set().phase == Phase::Fencing {
+            self.wake_tasks.notify();
+        }
     }
 
     pub(crate) fn view(&self) -> MutexGuard<'_, View> {

@@ -17,7 +17,7 @@ use super::{Coordinator, STOP_STEP, unless};
 use crate::doubts::Doubts;
 use crate::lease::{Lease, next_renewal};
 use crate::pair::{LATE_AFTER, PairSlot};
-use crate::settings::DEADLINE_TICKS;
+use crate::settings::{DEADLINE_TICKS, PAUSE_MIN};
 use crate::shared::{EndReason, Peer};
 
 /// Time after which a failed session is worth a warning. Nodes get their desired states independently, so a
@@ -139,38 +139,47 @@ impl Coordinator {
         let sessions =
             sessions.filter(|session| session.is_some() || !planted!("mirror-acknowledge-before-commit"));
         let leases = sessions.map(|session| session.map(|session| Arc::clone(&session.lease)));
-        let former = self.shared.leases.replace(leases.map(Option::unwrap_or_default).collect());
-        self.shared.wake_jobs.notify();
-        if former <= self.handle.now().as_nanos() {
-            self.shared.wake_tasks.notify();
-        }
+        self.shared.leases.replace(leases.map(Option::unwrap_or_default).collect());
+        self.shared.note_lease();
     }
 
     /// Sleeps for `limit`, counting only the ticks at whose start `is_due` holds. A pause of this process
     /// counts as one tick.
     ///
-    /// The sleep then goes on while the awaited node `is_slow`. Giving the replica up would help nobody, and
-    /// its return would be more work for that node.
+    /// The sleep then goes on while the awaited node `is_slow`, or each tick ends late because this one is.
+    /// Giving the replica up would help nobody, and its return would be more work for that node.
     pub(super) async fn deadline(
         &self,
         limit: Duration,
         is_due: impl Fn() -> bool,
         is_slow: impl Fn() -> bool,
     ) {
-        let mut left = limit;
+        let (mut left, mut was_paused) = (limit, false);
         while !left.is_zero() {
             let (tick, counts) = (self.shared.settings.tick().min(left), is_due());
-            self.handle.sleep(tick).await;
+            was_paused = self.sleep_and_note_pause(tick).await;
             if counts {
                 left -= tick;
             }
         }
         for _ in 0..SLOW_DEADLINES_MAX * DEADLINE_TICKS {
-            if !is_slow() {
+            if !is_slow() && (!was_paused || self.is_urgent()) {
                 return;
             }
-            self.handle.sleep(self.shared.settings.tick()).await;
+            was_paused = self.sleep_and_note_pause(self.shared.settings.tick()).await;
         }
+    }
+
+    /// Sleeps, and returns true if this process has woken up late.
+    async fn sleep_and_note_pause(&self, time: Duration) -> bool {
+        let end = self.handle.now() + time;
+        self.handle.sleep_until(end).await;
+        self.handle.now() >= end + PAUSE_MIN
+    }
+
+    /// True while a request of this volume is overdue.
+    fn is_urgent(&self) -> bool {
+        self.handle.now().as_nanos() < self.shared.urgent_until.load(SeqCst)
     }
 
     /// True while the node of a replica still grants leases, but late, and no request of this volume is
@@ -179,8 +188,7 @@ impl Coordinator {
     pub(super) fn is_slow(&self, replica: ReplicaId) -> bool {
         let state = self.state.borrow();
         let is_returning = !state.in_sync_set().contains(&replica) && !state.sessions.contains_key(&replica);
-        let is_urgent = self.handle.now().as_nanos() < self.shared.urgent_until.load(SeqCst);
-        is_returning || (!is_urgent && self.setup.dialer.is_slow(replica))
+        is_returning || (!self.is_urgent() && self.setup.dialer.is_slow(replica))
     }
 
     /// True while a dial waits for its turn on this node. The deadlines of new sessions stand still then.
@@ -341,7 +349,9 @@ impl Coordinator {
                 None
             };
             let (sent, call) = (self.handle.now(), joining.as_ref().map_or(Call::Lease, PairSlot::join_call));
-            let answer = self.call_within(session, call, limit.saturating_sub(waited), || true).await;
+            // The pair has tried only a few links, so this one gets some time in any case.
+            let left = limit.saturating_sub(waited).max(limit.min(2 * LATE_AFTER));
+            let answer = self.call_within(session, call, left, || true).await;
             match (joining, answer) {
                 (Some(joined), Ok(Reply::Pair(grant))) => {
                     joined.confirm(grant.run);

@@ -197,7 +197,8 @@ impl Job {
     /// Returns the in-sync replicas, if they ought to be equal in a span and the mirror may change them.
     fn replicas_to_scrub(&self, span: Span) -> Result<ReplicaMask, CallError> {
         let set = self.queue.replica_set();
-        let serves = set.phase == Phase::Serving && self.queue.has_authority(set, self.queue.handle.now());
+        let serves =
+            set.phase == Phase::Serving && self.queue.shared.has_authority(set, self.queue.handle.now());
         if serves && set.read_only == 0 && !self.needs_resync(span) {
             Ok(set.in_sync)
         } else {

@@ -2,12 +2,15 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::future::{pending, ready};
+use std::future::pending;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_bdev::BlockDevice;
+use basalt_reactor::Handle;
 use basalt_replica_wire::{Call, CallError, Link, LocalFuture, PairCall, PairGrant, PairRoute, Reply};
+use futures::FutureExt;
+use futures::future::OptionFuture;
 
 use crate::replica::Fault;
 use crate::rig::{Rig, SECOND, run};
@@ -23,6 +26,8 @@ pub(crate) struct Grantor {
     unheard: Cell<Option<usize>>,
     /// Number of the calls so far, except those about checksums.
     calls: Cell<usize>,
+    /// Clock of a slow node, whose answers to renewals take half a second.
+    slow: RefCell<Option<Handle>>,
 }
 
 impl Grantor {
@@ -54,7 +59,9 @@ impl Link for PairedLink {
             }
             Call::Pair(PairCall::Renew { left, .. }) => {
                 grantor.ended.borrow_mut().retain(|ticket| !left.contains(ticket));
-                Box::pin(ready(Ok(Reply::Pair(PairGrant { run, ended: grantor.ended.borrow().clone() }))))
+                let grant = PairGrant { run, ended: grantor.ended.borrow().clone() };
+                let delay = grantor.slow.borrow().as_ref().map(|handle| handle.sleep(SECOND / 2));
+                Box::pin(OptionFuture::from(delay).map(|_| Ok(Reply::Pair(grant))))
             }
             other => self.link.call(other),
         }
@@ -144,6 +151,25 @@ fn idle_calls_between_two_nodes_do_not_grow_with_their_volumes() {
             assert!(rigs.iter().all(|rig| rig.device.has_authority(first.world.now())));
         });
     }
+}
+
+#[test]
+fn a_slow_node_gets_no_renewal_for_each_volume() {
+    run(async move |first| {
+        let grantor = Rc::<Grantor>::default();
+        let new_rig = |_| Rc::new(Rig::new(first.world.clone(), first.handles.clone()));
+        let rigs: Vec<_> = (0..20).map(new_rig).collect();
+        for rig in &rigs {
+            serve(rig, &grantor).await;
+        }
+        first.sleep(10 * SECOND).await;
+        grantor.slow.replace(Some(first.handles[0].clone()));
+        grantor.calls.set(0);
+        first.sleep(10 * SECOND).await;
+        // Each of the 20 renewals is repeated once.
+        assert!(grantor.calls.get() <= 40, "{} calls", grantor.calls.get());
+        assert!(rigs.iter().all(|rig| rig.device.has_authority(first.world.now())));
+    });
 }
 
 #[cfg(basalt_planted)]
