@@ -72,7 +72,7 @@ impl State {
             cores: Some(node.spec.cores.clone()),
             listeners: node.spec.listeners.clone(),
             pools: pools(node),
-            volumes,
+            volumes: volumes.into(),
             tombstones: self
                 .tombstones_on(name)
                 .map(|tombstone| of_tombstone(tombstone, replica(tombstone)))

@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 pub struct Report {
     /// True for a full report. The first report of a session must be full.
     pub full: bool,
+    /// In a report that is not full, the ids about which the session's earlier reports no longer hold.
+    pub gone: Vec<VolumeId>,
     /// Revision of the desired state that the report is about.
     pub revision: Revision,
     /// Node and pools; `None` when unchanged.

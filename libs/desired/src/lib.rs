@@ -12,16 +12,17 @@
 mod cache;
 mod claim;
 mod delta;
+mod entries;
 mod integrity;
 mod inventory;
 mod iscsi;
+mod keyed_report;
 mod limits;
 mod node;
 mod nvme;
 mod policy;
 mod replication;
 mod report;
-mod report_delta;
 mod secrets;
 mod vhost;
 mod volume;
@@ -29,10 +30,12 @@ mod volume;
 pub use basalt_ids::DataKey;
 pub use cache::{CacheMode, CacheReport, CacheState, DesiredCache};
 pub use claim::{VacantDisk, claimed_pool_name, is_claimed_pool};
-pub use delta::{Delta, Run, former_indexes};
+pub use delta::{Delta, Run};
+pub use entries::{Entries, EntryChange};
 pub use integrity::{IntegrityReport, checksum_table_bytes};
 pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, NamedDisks, PoolDisks};
 pub use iscsi::{IQN_PREFIX, attached_iqn, is_iscsi_name, target_iqn};
+pub use keyed_report::{KeyedReport, PartialReport};
 pub use limits::{IoLimits, LimitsError};
 pub use node::{
     Cores, DesiredDisk, DesiredNode, DesiredPool, EXTENT_BYTES_DEFAULT, Listener, Renewal, Tombstone,

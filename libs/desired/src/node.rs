@@ -7,9 +7,10 @@ use basalt_ids::{ClusterId, Generation, PoolId, PoolLayout, PurgeOrder, ReplicaI
 use serde::{Deserialize, Serialize};
 
 use crate::cache::DesiredCache;
+use crate::entries::Entries;
 use crate::nvme::DiskDriver;
 use crate::vhost::DesiredSocket;
-use crate::volume::{DesiredVolume, HostAccess, Reservation};
+use crate::volume::{HostAccess, Reservation};
 
 /// Extent size in bytes of a pool that specifies none.
 pub const EXTENT_BYTES_DEFAULT: u64 = 1 << 20;
@@ -33,7 +34,7 @@ pub struct DesiredNode {
     /// Pools; names are unique.
     pub pools: Vec<DesiredPool>,
     /// Volumes and snapshots; ids are unique.
-    pub volumes: Vec<DesiredVolume>,
+    pub volumes: Entries,
     /// Volumes and snapshots to delete.
     pub tombstones: Vec<Tombstone>,
     /// Deleted volumes and snapshots whose data stays until its space is needed.

@@ -27,7 +27,7 @@ pub struct NodeReport {
     pub settled: bool,
     /// Pools of the desired state, in the same sequence.
     pub pools: Vec<PoolReport>,
-    /// Volumes of the desired state, in the same sequence.
+    /// Volumes and snapshots of the desired state.
     pub volumes: Vec<VolumeReport>,
     /// Space of those volumes and snapshots that have been measured. May lag by a few seconds.
     pub space: BTreeMap<VolumeId, SpaceReport>,

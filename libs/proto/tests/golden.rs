@@ -437,6 +437,7 @@ fn space() {
     let space = [("v".into(), report)].into();
     golden(&node::NodeReport { space, ..Default::default() }, "ba010b0a01761206080110021803");
     golden(&node::NodeReport { partial: true, ..Default::default() }, "c80101");
+    golden(&node::NodeReport { gone: vec!["a".into()], ..Default::default() }, "d2010161");
     golden(&api::MarkExpendableRequest { context: None, snapshot_id: "s".into() }, "120173");
     let entry = api::SpaceUse {
         id: "v".into(),

@@ -210,6 +210,7 @@ impl Cluster {
             space: Default::default(),
             newer: Default::default(),
             full: true,
+            gone: Vec::new(),
             observed: Some(NodeObserved {
                 pools: [("pool".parse()?, pool)].into(),
                 ..NodeObserved::default()

@@ -56,6 +56,14 @@ impl Sessions {
             session.reservations.clear();
             session.trash.clear();
         }
+        for id in report.gone {
+            session.volumes.remove(&id);
+            session.space.remove(&id);
+            session.deleted.remove(&id);
+            session.reservations.remove(&id);
+            session.trash.remove(&id);
+            session.differing.insert(id);
+        }
         if report.observed.is_some() {
             session.observed = report.observed;
         }

@@ -72,7 +72,7 @@ impl SentStates {
         let rest = state.desired_with(name, Vec::new())?;
         let (mut volumes, unchanged) = self.rebuild(state, name);
         volumes.extend(state.saved_entries(name));
-        let delta = Delta { state: DesiredNode { volumes, ..rest }, unchanged };
+        let delta = Delta { state: DesiredNode { volumes: volumes.into(), ..rest }, unchanged };
         #[cfg(debug_assertions)]
         if let Some(Sent { whole, .. }) = self.nodes.get_mut(name) {
             *whole = delta.clone().apply(whole.as_ref());

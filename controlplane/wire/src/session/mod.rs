@@ -51,7 +51,7 @@ pub fn encode_desired(desired: &DesiredNode) -> proto::DesiredState {
     proto::DesiredState {
         listeners: desired.listeners.iter().map(encode_listener).collect(),
         pools: desired.pools.iter().map(encode_pool).collect(),
-        volumes: desired.volumes.iter().map(encode_volume).collect(),
+        volumes: desired.volumes.iter().map(|volume| encode_volume(volume)).collect(),
         tombstones: desired.tombstones.iter().map(tombstone).collect(),
         cluster_id: desired.cluster.to_string(),
         incarnation: desired.revision.incarnation,
@@ -313,6 +313,7 @@ fn decode_reservation(kept: proto::VolumeReservation) -> Reservation {
 pub fn encode_report(node: &str, report: &NodeReport) -> proto::NodeReport {
     proto::NodeReport {
         partial: false,
+        gone: Vec::new(),
         observed_revision: report.revision.index,
         observed_incarnation: report.revision.incarnation,
         pools: report.pools.iter().map(encode_pool_report).collect(),
@@ -465,6 +466,7 @@ pub fn decode_report(report: proto::NodeReport, version: &str, boot: BootId) -> 
     }
     Ok(Report {
         full: !report.partial,
+        gone: report.gone.iter().map(|id| uuid("report.gone", id)).collect::<Result<_, _>>()?,
         revision: basalt_model::Revision(report.observed_revision),
         observed: Some(NodeObserved {
             version: version.to_owned(),

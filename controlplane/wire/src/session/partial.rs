@@ -1,6 +1,9 @@
 //! Reports of one session, each without the entries that the leader has already.
 
-use basalt_desired::NodeReport;
+use std::collections::BTreeSet;
+
+use basalt_desired::{KeyedReport, NodeReport, PartialReport};
+use basalt_ids::VolumeId;
 use basalt_proto::node as proto;
 
 use super::encode_report;
@@ -15,8 +18,8 @@ pub const WHOLE_AFTER_HEARTBEATS: u32 = 60;
 #[derive(Debug)]
 pub struct SentReports {
     leader_merges: bool,
-    /// Merge of the sent reports; `None` if the next one must be whole.
-    merged: Option<NodeReport>,
+    /// Version of the report that was sent last; `None` if the next one must be whole.
+    version: Option<u64>,
     /// Heartbeats since the first partial report that no whole one has followed.
     heartbeats: Option<u32>,
 }
@@ -26,29 +29,28 @@ pub struct SentReports {
 pub struct Outgoing {
     /// Content. The caller may add facts about the node itself, which are always sent whole.
     pub report: NodeReport,
-    is_partial: bool,
+    /// Ids that the leader is to forget; `None` for a whole report.
+    gone: Option<BTreeSet<VolumeId>>,
 }
 
 impl SentReports {
-    /// Begins a session.
+    /// Begins a session with a leader whose welcome has these features.
     #[must_use]
-    pub fn new(welcome: &proto::Welcome) -> Self {
-        let leader_merges = welcome.features.iter().any(|feature| feature == FEATURE);
-        Self { leader_merges, merged: None, heartbeats: None }
+    pub fn new(features: &[String]) -> Self {
+        let leader_merges = features.iter().any(|feature| feature == FEATURE);
+        Self { leader_merges, version: None, heartbeats: None }
     }
 
     /// Returns the part of a report that the leader needs. The caller must send it, or end the session.
     #[must_use]
-    pub fn prepare(&mut self, report: &NodeReport) -> Outgoing {
-        if let Some(partial) = self.merged.as_mut().and_then(|merged| merged.catch_up(report)) {
+    pub fn prepare(&mut self, report: &KeyedReport) -> Outgoing {
+        let sent = self.version.replace(report.version()).filter(|_| self.leader_merges);
+        if let Some(PartialReport { report, gone }) = sent.and_then(|version| report.since(version)) {
             self.heartbeats = self.heartbeats.or(Some(0));
-            return Outgoing { report: partial, is_partial: true };
-        }
-        if self.leader_merges && self.merged.is_none() {
-            self.merged = Some(report.clone());
+            return Outgoing { report, gone: Some(gone) };
         }
         self.heartbeats = None;
-        Outgoing { report: report.clone(), is_partial: false }
+        Outgoing { report: report.whole(), gone: None }
     }
 
     /// Counts a heartbeat. Returns true if a report is due although nothing has changed; it will be whole.
@@ -57,7 +59,7 @@ impl SentReports {
         self.heartbeats = self.heartbeats.map(|count| count + 1);
         let is_due = self.heartbeats == Some(WHOLE_AFTER_HEARTBEATS);
         if is_due {
-            (self.merged, self.heartbeats) = (None, None);
+            (self.version, self.heartbeats) = (None, None);
         }
         is_due
     }
@@ -67,21 +69,22 @@ impl Outgoing {
     /// Encodes the report for the node of this name.
     #[must_use]
     pub fn encode(&self, node: &str) -> proto::NodeReport {
-        proto::NodeReport { partial: self.is_partial, ..encode_report(node, &self.report) }
+        let gone = self.gone.iter().flatten().map(VolumeId::to_string).collect();
+        proto::NodeReport { partial: self.gone.is_some(), gone, ..encode_report(node, &self.report) }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use basalt_desired::{DeletedVolume, SpaceReport, VolumeHealth, VolumeReport};
-    use basalt_ids::{Generation, VolumeId};
+    use basalt_desired::{SpaceReport, VolumeHealth, VolumeReport};
+    use basalt_ids::Generation;
     use basalt_model::BootId;
 
     use super::*;
     use crate::session::decode_report;
 
-    fn report(numbers: std::ops::Range<u8>) -> NodeReport {
-        let volume = |number: u8| VolumeReport {
+    fn volume(number: u8) -> VolumeReport {
+        VolumeReport {
             id: VolumeId::from_bytes([number; 16]),
             generation: Generation(1),
             health: VolumeHealth::Online,
@@ -94,69 +97,66 @@ mod tests {
             portals: Vec::new(),
             replica: None,
             integrity: None,
-        };
-        let volumes: Vec<_> = numbers.map(volume).collect();
-        let space = volumes.iter().map(|it| (it.id, SpaceReport::default())).collect();
-        NodeReport { volumes, space, ..NodeReport::default() }
+        }
+    }
+
+    fn report(numbers: std::ops::Range<u8>) -> KeyedReport {
+        let mut report = KeyedReport::default();
+        numbers.for_each(|number| report.set_volume(volume(number), Some(SpaceReport::default())));
+        report
     }
 
     fn session() -> SentReports {
-        SentReports::new(&proto::Welcome { features: vec![FEATURE.to_owned()], ..proto::Welcome::default() })
+        SentReports::new(&[FEATURE.to_owned()])
     }
 
-    /// Returns whether the report arrives as a whole one, and its numbers of volumes and of measurements.
-    fn send(sent: &mut SentReports, report: &NodeReport) -> (bool, usize, usize) {
+    /// Returns whether the report arrives as a whole one, and its numbers of volumes, measurements and ids
+    /// that are gone.
+    fn send(sent: &mut SentReports, report: &KeyedReport) -> (bool, usize, usize, usize) {
         let arrived = decode_report(sent.prepare(report).encode("n"), "1", BootId::from_random(1)).unwrap();
-        (arrived.full, arrived.volumes.len(), arrived.space.len())
+        (arrived.full, arrived.volumes.len(), arrived.space.len(), arrived.gone.len())
     }
 
     #[test]
     fn only_changed_entries_are_sent() {
-        let mut sent = session();
-        assert_eq!(send(&mut sent, &report(2..100)), (true, 98, 98));
-        let mut grown = report(1..100);
-        assert_eq!(send(&mut sent, &grown), (false, 1, 1));
-        grown.space.insert(grown.volumes[50].id, SpaceReport { charged: 1, ..SpaceReport::default() });
-        assert_eq!(send(&mut sent, &grown), (false, 0, 1));
-        assert_eq!(send(&mut sent, &grown), (false, 0, 0));
+        let (mut sent, mut report) = (session(), report(2..100));
+        assert_eq!(send(&mut sent, &report), (true, 98, 98, 0));
+        report.set_volume(volume(1), Some(SpaceReport::default()));
+        assert_eq!(send(&mut sent, &report), (false, 1, 1, 0));
+        report.set_volume(volume(50), Some(SpaceReport { charged: 1, ..SpaceReport::default() }));
+        assert_eq!(send(&mut sent, &report), (false, 1, 1, 0));
+        report.remove_volume(volume(7).id);
+        assert_eq!(send(&mut sent, &report), (false, 0, 0, 1));
+        assert_eq!(send(&mut sent, &report), (false, 0, 0, 0));
     }
 
     #[test]
     fn a_volume_that_is_restored_before_its_deletion_arrives_is_sent_with_its_space() {
         let (mut sent, mut report) = (session(), report(1..10));
         assert!(send(&mut sent, &report).0);
-        report.volumes[3].generation = Generation(3);
-        assert_eq!(send(&mut sent, &report), (false, 1, 1));
+        report.set_volume(
+            VolumeReport { generation: Generation(3), ..volume(3) },
+            Some(SpaceReport::default()),
+        );
+        assert_eq!(send(&mut sent, &report), (false, 1, 1, 0));
     }
 
     #[test]
     fn the_first_report_about_a_new_incarnation_is_whole() {
         let (mut sent, mut report) = (session(), report(1..10));
         assert!(send(&mut sent, &report).0);
-        report.revision.incarnation += 1;
-        assert_eq!(send(&mut sent, &report), (true, 9, 9));
-        assert_eq!(send(&mut sent, &report), (false, 0, 0));
-    }
-
-    #[test]
-    fn a_report_that_lacks_a_former_entry_is_whole() {
-        let mut before = report(1..10);
-        before.deleted.push(DeletedVolume { id: VolumeId::from_bytes([20; 16]), generation: Generation(1) });
-        let removals: [fn(&mut NodeReport); 3] =
-            [|it| it.volumes.truncate(8), |it| it.space.clear(), |it| it.deleted.clear()];
-        for remove in removals {
-            let (mut sent, mut after) = (session(), before.clone());
-            remove(&mut after);
-            let wholes = [&before, &after, &after].map(|report| send(&mut sent, report).0);
-            assert_eq!(wholes, [true, true, false]);
-        }
+        let mut node = NodeReport::default();
+        node.revision.incarnation += 1;
+        report.set_node(node);
+        assert_eq!(send(&mut sent, &report), (true, 9, 9, 0));
+        assert_eq!(send(&mut sent, &report), (false, 0, 0, 0));
     }
 
     #[test]
     fn a_leader_without_the_feature_gets_whole_reports() {
-        let mut sent = SentReports::new(&proto::Welcome::default());
+        let mut sent = SentReports::new(&[]);
         for _ in 0..2 {
-            assert_eq!(send(&mut sent, &report(1..10)), (true, 9, 9));
+            assert_eq!(send(&mut sent, &report(1..10)), (true, 9, 9, 0));
         }
     }
 

@@ -1,14 +1,14 @@
 //! Public interface of the agent: accepts desired states, and answers questions about the actual state.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_bdev::LimitCounts;
 use basalt_clock::mark;
-use basalt_desired::{DesiredNode, Inventory, NodeReport, PoolDisks};
+use basalt_desired::{DesiredNode, EntryChange, Inventory, KeyedReport, NodeReport, PoolDisks};
 use basalt_ids::{ClusterId, DataKey, Epoch, Revision, VolumeId};
 use basalt_lvol::Pool;
 use basalt_reactor::Handle;
@@ -17,6 +17,7 @@ use thiserror::Error;
 
 use crate::access::SnapshotAccess;
 use crate::config::AgentConfig;
+use crate::listed::Listed;
 use crate::node::Node;
 use crate::pools::PoolCounts;
 use crate::ports::{Ports, StoreError};
@@ -57,7 +58,7 @@ pub enum Refused {
 #[derive(Clone)]
 pub struct Agent {
     node: Rc<Node>,
-    last_report: Rc<RefCell<NodeReport>>,
+    last_report: Rc<RefCell<KeyedReport>>,
 }
 
 impl Agent {
@@ -75,8 +76,8 @@ impl Agent {
         let agent =
             Self { node: Rc::new(Node::new(handle, &config, ports, stored)), last_report: Rc::default() };
         let Self { node, last_report } = agent.clone();
-        let AgentConfig { parallel, rest_per_volume, .. } = config;
-        drop(handle.spawn(Reconciler { node, parallel, rest_per_volume, reporter, last_report }.run()));
+        let AgentConfig { parallel, sweep_step, .. } = config;
+        drop(handle.spawn(Reconciler { node, parallel, sweep_step, reporter, last_report }.run()));
         Ok(agent)
     }
 
@@ -85,9 +86,11 @@ impl Agent {
     /// # Errors
     /// The state is stale, from another cluster or malformed, or it could not be stored.
     pub async fn apply(&self, mut desired: DesiredNode) -> Result<(), Refused> {
-        validate(&desired)?;
         let node = &*self.node;
         let _updating = node.desired.lock().await;
+        let known = node.desired.current().map(|current| current.volumes.clone()).unwrap_or_default();
+        let changes = desired.volumes.changes_since(&known);
+        validate(&desired, &changes, &node.desired.listed())?;
         let (reservations, committed) = (node.exports.reservations(), desired.reservations.clone());
         reservations.correct(&mut desired);
         if let Some(current) = node.desired.current() {
@@ -95,7 +98,7 @@ impl Agent {
                 return Err(Refused::OtherCluster { given: desired.cluster, own: current.cluster });
             }
             node.pools.carry_notes(&current, &mut desired);
-            former_access::carry(&current, &mut desired, |id| node.volumes.is_gone(id));
+            former_access::carry(&current, &mut desired, &changes, |id| node.volumes.is_gone(id));
             if *current == desired {
                 reservations.commit(committed, &desired);
                 node.desired.set_problem(None);
@@ -105,19 +108,21 @@ impl Agent {
             }
         }
         self.check_revision(desired.revision)?;
-        node.replication.forward_set_changes(&desired);
+        node.replication.forward_set_changes(&desired, &changes);
         // A newer checkpoint is no change of a pool, so the settings are compared first.
         let before = node.desired.current().filter(|before| work::has_same_settings(before, &desired));
         node.pools.note_checkpoints(&mut desired);
         let desired = Arc::new(desired);
         node.desired.save(&desired).await?;
         reservations.commit(committed, &desired);
-        work::retry_changed(node, before.as_deref(), &desired);
+        work::retry_changed(node, before.as_deref(), &desired, &changes);
         node.pools.store_incarnation(desired.revision);
-        node.keyring.forget_unused(&desired);
+        if changes.iter().flat_map(|change| &change.before).any(|before| before.key.is_some()) {
+            node.keyring.forget_unused(&desired);
+        }
         node.desired.set(desired);
         node.replication.note_current();
-        // The next pass finds the changed entries itself. Other settings may concern all entries.
+        // The changed entries are marked. Other settings may concern all entries.
         if before.is_some() {
             node.changed.wake();
         } else {
@@ -136,7 +141,7 @@ impl Agent {
     /// Last report.
     #[must_use]
     pub fn report(&self) -> NodeReport {
-        self.last_report.borrow().clone()
+        self.last_report.borrow().whole()
     }
 
     /// Counters of the open pools.
@@ -167,9 +172,9 @@ impl Agent {
     /// `None` unless each mirror serves here at the given epoch: until then, its predecessor may take writes.
     #[must_use]
     pub fn hold_writes(&self, token: &str, volumes: &[(VolumeId, Epoch)]) -> Option<u64> {
-        let desired = self.desired()?;
+        let listed = self.desired().map(|_| self.node.desired.listed())?;
         let served = volumes.iter().map(|&(id, epoch)| {
-            let volume = desired.volumes.iter().find(|volume| volume.id == id)?;
+            let volume = listed.get(id)?;
             (volume.replication.is_none() || self.node.replication.scrubber(id)?.0 == epoch).then_some(id)
         });
         self.node.exports.hold_writes(token, &served.collect::<Option<Vec<_>>>()?)
@@ -253,7 +258,8 @@ impl Agent {
     }
 }
 
-fn validate(desired: &DesiredNode) -> Result<(), Refused> {
+/// Checks a desired state. Its entries differ by `changes` from those that are `listed`, which are valid.
+fn validate(desired: &DesiredNode, changes: &[EntryChange], listed: &Listed) -> Result<(), Refused> {
     let distinct = |count: usize, mut names: Vec<&str>| {
         names.sort_unstable();
         names.dedup();
@@ -262,22 +268,24 @@ fn validate(desired: &DesiredNode) -> Result<(), Refused> {
     if !distinct(desired.pools.len(), desired.pools.iter().map(|pool| pool.name.as_str()).collect()) {
         return Err(Refused::Malformed("two pools have the same name"));
     }
-    let mut ids: Vec<_> = desired.volumes.iter().map(|volume| volume.id).collect();
+    let dropped: BTreeSet<_> = changes.iter().filter(|it| it.after.is_none()).map(|it| it.id).collect();
+    let mut ids: Vec<_> = changes.iter().filter(|it| it.before.is_none()).map(|added| added.id).collect();
     ids.extend(desired.tombstones.iter().map(|tombstone| tombstone.volume));
     ids.extend(desired.trash.iter().map(|trashed| trashed.volume));
     let count = ids.len();
     ids.sort_unstable();
     ids.dedup();
-    if ids.len() != count {
+    if ids.len() != count || ids.iter().any(|id| listed.get(*id).is_some() && !dropped.contains(id)) {
         return Err(Refused::Malformed("a volume is listed twice"));
     }
-    if desired.volumes.iter().any(|volume| volume.serial.len() > 20 || !volume.serial.is_ascii()) {
+    let entries = || changes.iter().filter_map(|change| change.after.as_deref());
+    if entries().any(|volume| volume.serial.len() > 20 || !volume.serial.is_ascii()) {
         return Err(Refused::Malformed("a serial number is longer than 20 ASCII characters"));
     }
-    if desired.volumes.iter().flat_map(|volume| &volume.key).any(|key| !key.is_valid()) {
+    if entries().flat_map(|volume| &volume.key).any(|key| !key.is_valid()) {
         return Err(Refused::Malformed("a wrapped key is empty, too long or without a version"));
     }
-    desired.volumes.iter().try_for_each(replication::validate).map_err(Refused::Malformed)
+    entries().try_for_each(replication::validate).map_err(Refused::Malformed)
 }
 
 impl fmt::Debug for Agent {

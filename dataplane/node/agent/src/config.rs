@@ -15,8 +15,9 @@ pub struct AgentConfig {
     pub retry_min: Duration,
     /// Longest delay before a retry.
     pub retry_max: Duration,
-    /// Time for each volume by which an idle node may put off its next pass over all of them.
-    pub rest_per_volume: Duration,
+    /// Number of volumes that are checked each second for news without an event, and of snapshots. A node
+    /// with more entries also takes more time to measure their space.
+    pub sweep_step: usize,
     /// Settings of the scrub of open pools' metadata.
     pub scrub: ScrubSettings,
     /// Settings of the scrubs of data.
@@ -39,7 +40,7 @@ impl Default for AgentConfig {
             parallel: 256,
             retry_min: Duration::from_millis(200),
             retry_max: Duration::from_secs(10),
-            rest_per_volume: Duration::from_millis(5),
+            sweep_step: 128,
             scrub: ScrubSettings::default(),
             data_scrub: DataScrubSettings::default(),
             checksum_memory: CHECKSUM_MEMORY_DEFAULT,

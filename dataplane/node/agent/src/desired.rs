@@ -1,14 +1,16 @@
 //! Desired state that is in effect. A state takes effect only after it has been stored.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_clock::mark;
 use basalt_desired::{DesiredNode, Problem, Reason};
-use basalt_ids::Revision;
+use basalt_ids::{Revision, VolumeId};
 use futures::lock::{Mutex, MutexGuard};
 
+use crate::listed::Listed;
 use crate::ports::{StateStore, StoreError};
 use crate::scope::Marks;
 
@@ -17,6 +19,8 @@ pub(crate) struct DesiredState {
     store: Rc<dyn StateStore>,
     changed: Rc<Marks>,
     current: RefCell<Option<Arc<DesiredNode>>>,
+    /// Entries of that state.
+    listed: RefCell<Rc<Listed>>,
     /// Reason why the newest desired state could not be stored.
     problem: RefCell<Option<Problem>>,
     updating: Mutex<()>,
@@ -24,8 +28,15 @@ pub(crate) struct DesiredState {
 
 impl DesiredState {
     pub(crate) fn new(store: Rc<dyn StateStore>, stored: Option<DesiredNode>, changed: Rc<Marks>) -> Self {
-        let current = RefCell::new(stored.map(Arc::new));
-        Self { store, changed, current, problem: RefCell::default(), updating: Mutex::new(()) }
+        let (current, listed, problem) = Default::default();
+        let state = Self { store, changed, current, listed, problem, updating: Mutex::new(()) };
+        stored.into_iter().for_each(|stored| state.set(Arc::new(stored)));
+        state
+    }
+
+    /// Entries of the state in effect. Holding them while another state takes effect costs a copy.
+    pub(crate) fn listed(&self) -> Rc<Listed> {
+        Rc::clone(&self.listed.borrow())
     }
 
     /// State in effect; `None` before the first one.
@@ -50,9 +61,19 @@ impl DesiredState {
         saved
     }
 
-    /// Puts a stored state into effect. The caller holds the lock.
+    /// Puts a stored state into effect, and marks the ids whose entries, tombstones or trash entries have
+    /// changed. The caller holds the lock.
     pub(crate) fn set(&self, desired: Arc<DesiredNode>) {
-        *self.current.borrow_mut() = Some(desired);
+        let before = self.current.replace(Some(Arc::clone(&desired)));
+        let known = before.as_ref().map(|before| before.volumes.clone()).unwrap_or_default();
+        let mut listed = self.listed.borrow_mut();
+        for change in desired.volumes.changes_since(&known) {
+            self.changed.mark(change.id);
+            Rc::make_mut(&mut listed).apply(change);
+        }
+        let Some(before) = before else { return };
+        self.mark_differing(&before.tombstones, &desired.tombstones, |it| it.volume);
+        self.mark_differing(&before.trash, &desired.trash, |it| it.volume);
     }
 
     /// Stores the current state again with the node's own notes updated. After a failure the old ones stay.
@@ -73,6 +94,16 @@ impl DesiredState {
             *self.problem.borrow_mut() = problem;
             self.changed.ring();
         }
+    }
+
+    fn mark_differing<T: PartialEq>(&self, before: &[T], after: &[T], id: fn(&T) -> VolumeId) {
+        if before == after {
+            return;
+        }
+        let mut before: BTreeMap<_, _> = before.iter().map(|it| (id(it), it)).collect();
+        let changed = after.iter().filter(|it| before.remove(&id(it)) != Some(it));
+        changed.for_each(|it| self.changed.mark(id(it)));
+        before.into_keys().for_each(|id| self.changed.mark(id));
     }
 }
 

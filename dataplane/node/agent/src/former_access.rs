@@ -2,12 +2,17 @@
 //! preempted or detached host write again.
 
 use basalt_clock::planted;
-use basalt_desired::{DesiredNode, DesiredVolume, HostAccess, former_indexes};
+use basalt_desired::{DesiredNode, DesiredVolume, EntryChange, HostAccess};
 use basalt_ids::VolumeId;
 
 /// Carries the reservations and attachments of `current` into the next desired state, until the control plane
-/// has them too.
-pub(crate) fn carry(current: &DesiredNode, desired: &mut DesiredNode, is_deleted: impl Fn(VolumeId) -> bool) {
+/// has them too. `changes` are those of its entries.
+pub(crate) fn carry(
+    current: &DesiredNode,
+    desired: &mut DesiredNode,
+    changes: &[EntryChange],
+    is_deleted: impl Fn(VolumeId) -> bool,
+) {
     let mut notes = current.former_access.clone();
     if desired.revision.incarnation > current.revision.incarnation && !planted!("failover-access-rolled-back")
     {
@@ -17,6 +22,9 @@ pub(crate) fn carry(current: &DesiredNode, desired: &mut DesiredNode, is_deleted
     }
     notes.retain(|id, note| *note != HostAccess::default() && !is_deleted(*id));
     for volume in &desired.volumes {
+        if notes.is_empty() {
+            break;
+        }
         let Some(note) = notes.get(&volume.id) else { continue };
         let is_known = match &volume.replication {
             // A target is named only after all replicas have reported their notes.
@@ -28,15 +36,19 @@ pub(crate) fn carry(current: &DesiredNode, desired: &mut DesiredNode, is_deleted
         }
     }
     desired.former_access = notes;
-    let former =
-        former_indexes(current.volumes.iter().map(|it| it.id), desired.volumes.iter().map(|it| it.id));
     let was_recovered = desired.revision.incarnation > 1;
-    for (volume, at) in desired.volumes.iter_mut().zip(former) {
-        match at.map(|at| &current.volumes[at].attached) {
-            Some(newer) if newer.revision > volume.attached.revision => volume.attached.take_newer(newer),
+    for (before, after) in changes.iter().filter_map(|it| it.before.as_ref().zip(it.after.as_ref())) {
+        let mut attached = after.attached.clone();
+        if before.attached.revision > attached.revision {
+            attached.take_newer(&before.attached);
+        } else if was_recovered {
             // The operator may send the list again before a node has announced its login again.
-            Some(before) if was_recovered => volume.attached.keep_newer_logins(before),
-            _ => (),
+            attached.keep_newer_logins(&before.attached);
+        }
+        if attached != after.attached
+            && let Some(at) = desired.volumes.iter().position(|volume| volume.id == after.id)
+        {
+            desired.volumes[at].attached = attached;
         }
     }
 }

@@ -14,13 +14,13 @@
 //! | `agent`, `reconciler` | the public interface, and the loop |
 //! | `agenda`, `rest` | the entries that a pass visits, and its time |
 //! | `access` | the mover's calls, which read and import snapshots |
-//! | `plan`, `work`, `report` | nothing: they find jobs, run them and report, with the parts of `node` |
+//! | `plan`, `work`, `report`, `unlisted` | nothing: they find jobs, run them and report on the `node` |
 //! | `import_locks` | the writer of each import |
 //! | `integrity` | checksums of data, and their scrubs |
 //! | `replication` | replicas, paths with their mirrors, and copies of snapshots |
 //! | `volumes` | logical volumes, tombstones and the trash |
 //! | `pools`, `layers`, `listeners`, `desired` | pools and disks; layers; listeners; the desired state |
-//! | `jobs`, `scope`, and the crate `basalt-exports` | jobs; marked entries; the protocols and reservations |
+//! | `jobs`, `scope`, `listed`, and the crate `basalt-exports` | jobs; marks; entries by id; the protocols |
 //!
 //! The crate knows neither files nor the control plane's protocol. Disks, exporters and the store are
 //! [`Ports`], which the daemon and the simulator provide. Begin reading at [`Agent`].
@@ -37,6 +37,7 @@ mod integrity;
 mod inventory;
 mod jobs;
 mod layers;
+mod listed;
 mod listeners;
 mod newer_copies;
 mod node;
@@ -49,6 +50,7 @@ mod replication;
 mod report;
 mod rest;
 mod scope;
+mod unlisted;
 mod volumes;
 mod work;
 
@@ -56,9 +58,9 @@ pub use access::{AccessError, Changes, ImportWriter, SnapshotAccess, SnapshotRea
 pub use agent::{Agent, Refused};
 pub use basalt_desired::{
     AllowedHosts, AttachedHost, AttachedHosts, Content, DeletedVolume, DesiredDisk, DesiredNode, DesiredPool,
-    DesiredVolume, DiskHealth, DiskReport, Listener, NodeReport, PoolHealth, PoolReport, Problem, Provision,
-    Reason, Reservation, SpaceReport, Tombstone, Transport, TrashReport, TrashedVolume, VolumeHealth,
-    VolumeReport,
+    DesiredVolume, DiskHealth, DiskReport, KeyedReport, Listener, NodeReport, PoolHealth, PoolReport,
+    Problem, Provision, Reason, Reservation, SpaceReport, Tombstone, Transport, TrashReport, TrashedVolume,
+    VolumeHealth, VolumeReport,
 };
 pub use basalt_exports::{
     Export, ExportError, Exporter, ForwardHandler, Listeners, OpenSocket, PeerPath, ReplicaExport,

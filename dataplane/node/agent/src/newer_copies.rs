@@ -21,7 +21,7 @@ pub(crate) fn find(node: &Node, scope: &Scope) -> BTreeMap<VolumeId, NewerCopy> 
         is_newer(&record)
             .then(|| (id, NewerCopy { generation, size, name, provenance: record.provenance.clone() }))
     };
-    let listed = scope.volumes().filter_map(|wanted| {
+    let listed = scope.volumes().iter().filter_map(|wanted| {
         newer(Job::Volume(wanted.id), wanted.id, &wanted.pool, &|record| {
             record.generation > wanted.generation
                 || record.size > wanted.size

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use basalt_bdev::BlockDevice;
-use basalt_desired::{DesiredNode, DiskDriver, NodeReport, NvmeReport, Problem};
+use basalt_desired::{DesiredNode, DiskDriver, KeyedReport, NvmeReport, Problem};
 use basalt_exports::{Exporter, Listeners, Transports};
 use basalt_ids::ClusterId;
 use basalt_reactor::DiskError;
@@ -149,5 +149,5 @@ pub trait StateStore {
 /// Receiver of reports. The agent calls it on the reactor after every change, with the whole report.
 pub trait Reporter {
     /// Takes a report. Must not block.
-    fn report(&self, report: &NodeReport);
+    fn report(&self, report: &KeyedReport);
 }

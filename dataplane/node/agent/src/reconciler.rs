@@ -11,10 +11,9 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use basalt_clock::Instant;
-use basalt_desired::{DesiredNode, NodeReport};
+use basalt_desired::KeyedReport;
 use futures::stream::{self, FuturesUnordered, StreamExt};
 
 use crate::agenda::Agenda;
@@ -30,9 +29,9 @@ pub(crate) struct Reconciler {
     pub(crate) node: Rc<Node>,
     /// Limit of the jobs that run at a time.
     pub(crate) parallel: usize,
-    pub(crate) rest_per_volume: Duration,
+    pub(crate) sweep_step: usize,
     pub(crate) reporter: Rc<dyn Reporter>,
-    pub(crate) last_report: Rc<RefCell<NodeReport>>,
+    pub(crate) last_report: Rc<RefCell<KeyedReport>>,
 }
 
 impl Reconciler {
@@ -40,13 +39,12 @@ impl Reconciler {
     pub(crate) async fn run(self) {
         let node = &*self.node;
         let mut running = FuturesUnordered::new();
-        let (mut agenda, mut last_rest) = (Agenda::default(), None::<Rest>);
+        let (mut agenda, mut rest) = (Agenda::default(), Rest::new(self.sweep_step));
         loop {
-            node.pools.refresh_views().await;
+            node.pools.refresh_views(agenda.is_whole_due(node)).await;
             let began = node.handle.precise_now();
             let mut wake_at = Instant::FAR_FUTURE;
             let scope = agenda.begin(node);
-            let is_whole = scope.as_ref().is_none_or(|scope| scope.ids().is_none());
             if let Some(scope) = scope.as_ref().filter(|_| !node.stopped.get()) {
                 let now = node.handle.now();
                 wake_at = self.reconcile_without_waiting(scope);
@@ -55,19 +53,18 @@ impl Reconciler {
                 wake_at = due.retry_at.map_or(wake_at, |at| at.min(wake_at));
                 for job in due.jobs {
                     let desired = Arc::clone(scope.desired());
+                    let entry = job.volume().and_then(|id| scope.find(id)).cloned();
                     running.push(async move {
-                        work::run(node, &job, &desired).await;
+                        work::run(node, &job, &desired, entry).await;
                         job
                     });
                 }
             }
-            node.pools.poll_disks();
+            let next_poll = node.pools.poll_disks();
             wake_at =
                 node.exports.reservations().tick(node.handle.now()).map_or(wake_at, |at| at.min(wake_at));
-            let is_idle = !self.publish(&mut agenda, scope) && self.last_report.borrow().settled;
-            let ended_rest = last_rest.take_if(|_| is_whole);
-            let rest = last_rest.get_or_insert_with(|| self.begin_rest(ended_rest.as_ref()));
-            rest.resume(wake_at, is_idle);
+            self.publish(&mut agenda, scope);
+            rest.resume(wake_at, next_poll);
             if node.stopped.get() && running.is_empty() {
                 return;
             }
@@ -80,7 +77,7 @@ impl Reconciler {
                     self.finish(&job);
                 }
                 if node.exports.poll_changed(context).is_ready() {
-                    node.changed.ring();
+                    node.changed.wake();
                 }
                 if node.changed.poll(context).is_ready() {
                     // A stream of keyed passes must not starve the timers.
@@ -110,9 +107,8 @@ impl Reconciler {
 
     /// Reconciles the parts that need no job. Returns the latest time for the next pass.
     fn reconcile_without_waiting(&self, scope: &Scope) -> Instant {
-        let desired: &DesiredNode = scope.desired();
         let Node { jobs, exports, layers, replication, integrity, .. } = &*self.node;
-        let next = exports.reconcile(desired).min(layers.reconcile(desired));
+        let next = exports.reconcile(scope.desired(), scope.volumes()).min(layers.reconcile(scope));
         for id in layers.take_progressed(|id| !jobs.is_busy(id)) {
             jobs.retry_now(&Job::Volume(id));
         }
@@ -121,19 +117,12 @@ impl Reconciler {
         next
     }
 
-    /// Begins the rest that follows a whole pass.
-    fn begin_rest(&self, last: Option<&Rest>) -> Rest {
-        let report = self.last_report.borrow();
-        let volumes = u32::try_from(report.volumes.len()).unwrap_or(u32::MAX);
-        Rest::begin(&self.node, &report, self.rest_per_volume.saturating_mul(volumes), last)
-    }
-
-    /// Ends a pass. Returns true if the report has changed.
-    fn publish(&self, agenda: &mut Agenda, scope: Option<Scope>) -> bool {
-        let has_changed = agenda.end(&self.node, scope, &mut self.last_report.borrow_mut());
-        if has_changed {
+    /// Ends a pass, and hands the report on if it has changed.
+    fn publish(&self, agenda: &mut Agenda, scope: Option<Scope>) {
+        let before = self.last_report.borrow().version();
+        agenda.end(&self.node, scope, &mut self.last_report.borrow_mut());
+        if self.last_report.borrow().version() != before {
             self.reporter.report(&self.last_report.borrow());
         }
-        has_changed
     }
 }

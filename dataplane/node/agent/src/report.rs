@@ -1,14 +1,14 @@
 //! Report of the node's actual state, gathered from all its parts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use basalt_desired::{
-    Content, DesiredNode, DesiredPool, DesiredVolume, NodeReport, PoolReport, Problem, Provision, Reason,
-    VolumeHealth, VolumeReport,
+    Content, DesiredNode, DesiredPool, DesiredVolume, KeyedReport, NodeReport, PoolReport, Problem,
+    Provision, Reason, VolumeHealth, VolumeReport,
 };
-use basalt_ids::{VolumeId, WrappedKey};
+use basalt_ids::VolumeId;
 use basalt_lvol::PoolHealth;
 
 use crate::jobs::Job;
@@ -16,11 +16,11 @@ use crate::listeners::tcp_listeners;
 use crate::node::Node;
 use crate::scope::Scope;
 use crate::volumes::{VolumeEntry, is_expended, released};
-use crate::{newer_copies, plan, replication};
+use crate::{newer_copies, plan};
 
 /// Forgets the state that is no longer about the desired state, and reports the rest. The report has
 /// only the volumes in `scope`, which becomes whole if the node turns out not to be steady. It lacks the
-/// lists of [`update_usage`] and [`update_unlisted`].
+/// space of the volumes, and the [unlisted](crate::unlisted) replicas and keys.
 pub(crate) fn observe(node: &Node, scope: Option<&mut Scope>) -> NodeReport {
     let not_stored = node.desired.problem();
     let Some(scope) = scope else {
@@ -38,7 +38,7 @@ pub(crate) fn observe(node: &Node, scope: Option<&mut Scope>) -> NodeReport {
 
     let endpoints = node.listeners.endpoints();
     let mut volumes: Vec<_> =
-        scope.volumes().map(|volume| volume_report(node, &desired, volume, &endpoints)).collect();
+        scope.volumes().iter().map(|volume| volume_report(node, &desired, volume, &endpoints)).collect();
     report_full_pools(node, scope, &mut volumes);
     node.exports.report_hosts(&mut volumes);
     node.replication.report(scope, &endpoints, node.stopped.get(), &mut volumes);
@@ -59,39 +59,20 @@ pub(crate) fn observe(node: &Node, scope: Option<&mut Scope>) -> NodeReport {
     report
 }
 
-/// Puts the last measurement into a report that has all volumes. Returns true if the report has changed.
-pub(crate) fn update_usage(node: &Node, desired: &DesiredNode, report: &mut NodeReport) -> bool {
-    let space_of = |it: &DesiredVolume| Some((it.id, node.pools.usage().space_of(&it.pool, it.id)?));
-    let mut has_changed = update(&mut report.space, desired.volumes.iter().filter_map(space_of).collect());
-    for volume in &mut report.volumes {
-        has_changed |= update(&mut volume.allocated, allocated(node, volume.id));
-    }
-    has_changed
-}
-
-/// Puts the replicas and keys that the desired state omits into a report. Returns true if it has changed.
-pub(crate) fn update_unlisted(node: &Node, desired: &DesiredNode, report: &mut NodeReport) -> bool {
-    let has_changed = update(&mut report.unlisted, replication::unlisted(&node.pools, desired));
-    update(&mut report.unlisted_keys, unlisted_keys(node, desired)) || has_changed
-}
-
-/// Sets a field. Returns true if it has changed.
-fn update<T: PartialEq>(field: &mut T, value: T) -> bool {
-    std::mem::replace(field, value) != *field
-}
-
 /// Compares a keyed pass with a whole one: no entry outside `scope` needs a job, has an outdated path, or has
-/// another state than in `reports`. Facts that are polled, such as hosts, may lag and are not compared.
-pub(crate) fn assert_nothing_missed(node: &Node, scope: &Scope, reports: &[VolumeReport]) {
+/// another state than in `report`. Facts that are polled, such as hosts, may lag and are not compared.
+pub(crate) fn assert_nothing_missed(node: &Node, scope: &Scope, report: &KeyedReport) {
     let Some(ids) = scope.ids() else { return };
     let (desired, endpoints) = (scope.desired(), node.listeners.endpoints());
-    assert_eq!(reports.len(), desired.volumes.len(), "each desired volume has a report");
-    for (volume, known) in desired.volumes.iter().zip(reports).filter(|(it, _)| !ids.contains(&it.id)) {
+    assert_eq!(report.volume_count(), desired.volumes.len(), "only desired volumes have a report");
+    for volume in desired.volumes.iter().filter(|it| !ids.contains(&it.id)) {
         let (id, now) = (volume.id, volume_report(node, desired, volume, &endpoints));
+        let known = report.volume(id).expect("each desired volume has a report");
         assert!(node.volumes.is_applied(volume), "a keyed pass has missed the job of {id}");
         assert!(node.replication.is_path_current(volume), "a keyed pass has missed the path of {id}");
-        let is_same = (known.id, known.generation, known.size, &known.health, &known.shortfall)
-            == (id, now.generation, now.size, &now.health, &now.shortfall);
+        assert_eq!(known.allocated, now.allocated, "a keyed pass has missed a measurement of {id}");
+        let is_same = (known.generation, known.size, &known.health, &known.shortfall)
+            == (now.generation, now.size, &now.health, &now.shortfall);
         // Another reactor may find a disk removed at any time. The next pass is whole then.
         assert!(is_same || !node.is_steady(), "a keyed pass has left {known:?} instead of {now:?}");
     }
@@ -102,31 +83,12 @@ fn allocated(node: &Node, id: VolumeId) -> u64 {
 }
 
 /// Reports of the desired pools.
-pub(crate) fn pools(node: &Node, desired: &DesiredNode) -> Vec<PoolReport> {
+fn pools(node: &Node, desired: &DesiredNode) -> Vec<PoolReport> {
     let report = |pool: &DesiredPool| {
         let failure = node.jobs.error(&Job::Pool(pool.name.clone())).map(|error| error.problem);
         node.pools.report(pool, desired, failure.as_ref())
     };
     desired.pools.iter().map(report).collect()
-}
-
-/// Oldest and newest wraps of the keys that a restored control plane may have forgotten, or take for unused.
-fn unlisted_keys(node: &Node, desired: &DesiredNode) -> Vec<WrappedKey> {
-    let listed = desired.volumes.iter().filter_map(|volume| Some((volume.id, volume.key.as_ref()?.version)));
-    let listed: BTreeMap<_, _> = listed.collect();
-    let deleted = desired.tombstones.iter().map(|gone| (gone.volume, gone.generation));
-    let deleted: BTreeMap<_, _> =
-        deleted.chain(desired.trash.iter().map(|gone| (gone.volume, gone.generation))).collect();
-    let mut keys: Vec<_> = node.pools.open_pools().iter().flat_map(|(_, pool)| pool.keys()).collect();
-    keys.retain(|(id, generation, key)| {
-        listed.get(id) < Some(&key.version) && deleted.get(id) < Some(generation)
-    });
-    keys.sort_by_key(|(.., key)| (key.id, key.version));
-    let families = keys.chunk_by(|(.., one), (.., other)| one.id == other.id);
-    let ends = families.flat_map(|family| family.first().into_iter().chain(family.last()));
-    let mut wraps: Vec<_> = ends.map(|(.., key)| key.clone()).collect();
-    wraps.dedup();
-    wraps
 }
 
 /// Problems of the jobs that have no report of their own.
@@ -191,8 +153,8 @@ fn unapplied_change(node: &Node, volume: &DesiredVolume) -> Option<Problem> {
 fn report_full_pools(node: &Node, scope: &Scope, reports: &mut [VolumeReport]) {
     let desired: &DesiredNode = scope.desired();
     let affected =
-        || scope.volumes().map(|volume| node.pools.usage().is_full(&volume.pool).then_some(volume));
-    let source = |volume: &DesiredVolume| match volume.content {
+        || scope.volumes().iter().map(|volume| node.pools.usage().is_full(&volume.pool).then_some(volume));
+    let source = |volume: &Arc<DesiredVolume>| match volume.content {
         Content::SnapshotOf(source) => Some(source),
         Content::Blank | Content::RestoredFrom(_) | Content::Imported { .. } => None,
     };

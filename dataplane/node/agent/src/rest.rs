@@ -1,115 +1,78 @@
-//! Rest of the reconciler between two passes, and the time of the next sweep.
+//! Rest of the reconciler between two passes, and the sweep.
 //!
-//! The sweep is a whole pass, which finds the news for which no event exists. It follows a poll of the disks:
-//! every poll on a node that has few volumes, requests or changes, and every few seconds on an idle node with
-//! many volumes. The other polls make a cheap check of pools, mirrors and hosts. The timer for silent targets
-//! starts a whole pass only if one has become silent.
+//! The sweep finds the news for which no event exists, such as a refused host or a scrub that is due. It goes
+//! round the volumes and round the snapshots, and each poll of the disks has a pass visit the next few of
+//! both. So its cost does not grow with the node. On a small node, that pass is a whole one.
 //!
-//! A node is quiet once its sweeps have found nothing for a while, and its disks have had no request. Only
-//! hosts can have news for it, so it visits its volumes every few seconds, and its snapshots more rarely.
+//! Urgent news does not wait for the sweep: each poll checks all mirrors and hosts, and a mismatch of a
+//! checksum starts a whole pass.
 
-use std::time::Duration;
+use std::ops::Bound;
 
 use basalt_clock::Instant;
-use basalt_desired::{DesiredNode, NodeReport, VolumeReport};
+use basalt_desired::{KeyedReport, VolumeReport};
+use basalt_ids::VolumeId;
 
+use crate::listed::ById;
 use crate::node::Node;
-use crate::{replication, report};
+use crate::replication;
 
-/// Longest time between two visits of a volume. Other news, such as a refused host, is reported that late.
-const IDLE_MAX: Duration = Duration::from_secs(5);
-/// Longest time between two sweeps of a quiet node. The scheduled scrub of a snapshot begins that late.
-const QUIET_MAX: Duration = Duration::from_secs(30);
-/// Undisturbed rests after which a node is quiet. One sweep asks for a census, and the next one shows it.
-const QUIET_RESTS: u8 = 2;
-
-/// State of the node since its last whole pass.
+/// Timers of the reconciler, and the position of the sweep.
 pub(crate) struct Rest {
-    began: Instant,
+    /// Volumes that the sweep visits at each poll, and as many snapshots.
+    sweep_step: usize,
+    /// Volume and snapshot that the sweep has visited last.
+    swept: [Option<VolumeId>; 2],
     /// Time at which a part of the node needs a pass.
     deadline: Instant,
     next_poll: Instant,
-    sweep_at: Instant,
-    /// Time at which all volumes are visited, without the snapshots, unless the sweep comes first.
-    volumes_at: Instant,
-    /// Consecutive undisturbed rests before this one.
-    undisturbed: u8,
-    /// Requests of the disks at the last whole pass. Any later one may have found a bad block.
-    disk_requests: u64,
+    /// Blocks that had failed their checksums at the last poll.
+    mismatches: u64,
 }
 
 impl Rest {
-    /// Begins a rest after a whole pass. Polls need no sweep for `idle`, if the node stays idle. `last` is
-    /// the rest before that pass.
-    pub(crate) fn begin(node: &Node, report: &NodeReport, idle: Duration, last: Option<&Self>) -> Self {
-        let (began, disk_requests) = (node.handle.now(), disk_requests(node, report));
-        let undisturbed = last
-            .filter(|last| last.began < last.sweep_at && last.sweep_at <= began)
-            .filter(|last| last.disk_requests == disk_requests)
-            .map_or(0, |last| last.undisturbed.saturating_add(1));
-        Self {
-            began,
-            deadline: Instant::FAR_FUTURE,
-            next_poll: node.pools.poll_disks(),
-            sweep_at: began + idle.min(if undisturbed >= QUIET_RESTS { QUIET_MAX } else { IDLE_MAX }),
-            volumes_at: began + IDLE_MAX,
-            undisturbed,
-            disk_requests,
-        }
+    pub(crate) fn new(sweep_step: usize) -> Self {
+        let (deadline, next_poll) = (Instant::FAR_FUTURE, Instant::FAR_FUTURE);
+        Self { sweep_step, swept: [None; 2], deadline, next_poll, mismatches: 0 }
     }
 
-    /// Records the end of any pass. Keyed passes put off neither the poll nor the sweep.
-    pub(crate) fn resume(&mut self, deadline: Instant, is_idle: bool) {
-        self.deadline = deadline;
-        if !is_idle {
-            self.sweep_at = self.began;
-        }
+    /// Records the end of a pass. No pass puts off the poll.
+    pub(crate) fn resume(&mut self, deadline: Instant, next_poll: Instant) {
+        (self.deadline, self.next_poll) = (deadline, self.next_poll.min(next_poll));
     }
 
     /// Returns the time of the next check. Returns `None` if a pass is due, and marks its entries.
-    pub(crate) fn check(&mut self, node: &Node, report: &NodeReport) -> Option<Instant> {
-        let (now, silence) = (node.handle.now(), node.replication.next_silence(self.began));
-        if now >= silence.min(self.next_poll.max(self.sweep_at)) {
-            node.changed.mark_all();
+    pub(crate) fn check(&mut self, node: &Node, report: &KeyedReport) -> Option<Instant> {
+        if node.handle.now() >= self.next_poll {
+            self.poll(node, report);
             return None;
         }
-        if now >= self.next_poll && self.poll(node, report) {
-            return None;
-        }
-        let next = self.deadline.min(self.next_poll).min(silence);
-        (next > now).then_some(next)
+        Some(self.deadline.min(self.next_poll)).filter(|next| *next > node.handle.now())
     }
 
-    /// Polls the disks and the hosts, and marks what has changed. Returns true if a pass is due.
-    fn poll(&mut self, node: &Node, report: &NodeReport) -> bool {
+    /// Polls the disks, the mirrors and the hosts, and takes the sweep's next step.
+    fn poll(&mut self, node: &Node, report: &KeyedReport) {
         self.next_poll = node.pools.poll_disks();
-        let is_same = |desired: &DesiredNode| {
-            disk_requests(node, report) == self.disk_requests && report::pools(node, desired) == report.pools
-        };
-        let Some(desired) = node.desired.current().filter(|desired| is_same(desired)) else {
-            node.changed.mark_all();
-            return true;
-        };
-        let visits_volumes = node.handle.now() >= self.volumes_at;
-        if visits_volumes {
-            self.volumes_at = node.handle.now() + IDLE_MAX;
+        let (listed, mismatches) = (node.desired.listed(), node.pools.mismatches());
+        let has_bad_block = std::mem::replace(&mut self.mismatches, mismatches) != mismatches;
+        if has_bad_block || listed.volumes.len().max(listed.snapshots.len()) <= self.sweep_step {
+            return node.changed.mark_all();
         }
-        let mut is_due = visits_volumes;
-        for (at, volume) in report.volumes.iter().enumerate() {
-            // A snapshot has neither hosts nor a mirror. The report may be of an earlier desired state.
-            let is_snapshot =
-                desired.volumes.get(at).is_some_and(|it| it.id == volume.id && it.content.is_snapshot());
-            if !is_snapshot && (visits_volumes || !is_calm(node, volume)) {
-                node.changed.mark(volume.id);
-                is_due = true;
+        let volumes = listed.volumes.keys().filter_map(|id| report.volume(*id));
+        volumes.filter(|volume| !is_calm(node, volume)).for_each(|volume| node.changed.mark(volume.id));
+        for (entries, last) in [&listed.volumes, &listed.snapshots].into_iter().zip(&mut self.swept) {
+            for id in round_after(entries, *last).take(self.sweep_step) {
+                node.changed.mark(id);
+                *last = Some(id);
             }
         }
-        is_due
     }
 }
 
-fn disk_requests(node: &Node, report: &NodeReport) -> u64 {
-    report.pools.iter().map(|pool| node.pools.requests(&pool.name)).sum()
+/// Returns each id once, beginning after `last`.
+fn round_after(entries: &ById, last: Option<VolumeId>) -> impl Iterator<Item = VolumeId> {
+    let later = entries.range((last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+    later.chain(entries).map(|(id, _)| *id).take(entries.len())
 }
 
 /// True if the facts by which the control plane moves a volume's target are as reported, and its mirror
@@ -118,7 +81,6 @@ fn is_calm(node: &Node, volume: &VolumeReport) -> bool {
     volume.replica.as_ref().is_none_or(|replica| {
         let (heard, silent) = replication::hosts(&node.exports, volume.id);
         !node.replication.is_mirror_stalled(volume.id)
-            && replica.silent_target.is_none()
             && heard == replica.hosts
             && silent == replica.silent_hosts
     })

@@ -1,7 +1,7 @@
 //! Entries that one pass of the reconciler visits, and the marks by which events ask for a visit.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -11,44 +11,39 @@ use basalt_ids::VolumeId;
 use basalt_reactor::{Handle, Task};
 use futures::FutureExt;
 
+use crate::listed::Listed;
 use crate::notify::Notify;
-
-/// Index of each volume and snapshot in a desired state.
-pub(crate) type Positions = Rc<BTreeMap<VolumeId, usize>>;
 
 /// Volumes and snapshots that a pass visits.
 pub(crate) struct Scope {
     desired: Arc<DesiredNode>,
-    positions: Positions,
+    listed: Rc<Listed>,
     /// Ids to visit, listed or not; `None` in a whole pass.
     ids: Option<BTreeSet<VolumeId>>,
-    /// Indexes of the listed ones in the desired state, ascending.
-    indexes: Vec<usize>,
+    /// Entries of the listed ones; empty in a whole pass.
+    entries: Vec<Arc<DesiredVolume>>,
 }
 
 impl Scope {
-    /// Scope of a keyed pass over `ids`, or of a whole pass without them.
+    /// Scope of a keyed pass over `ids`, or of a whole pass without them. `listed` indexes `desired`.
     pub(crate) fn new(
-        desired: &Arc<DesiredNode>,
-        positions: &Positions,
+        desired: Arc<DesiredNode>,
+        listed: Rc<Listed>,
         ids: Option<BTreeSet<VolumeId>>,
     ) -> Self {
-        let mut indexes: Vec<usize> = match &ids {
-            Some(ids) => ids.iter().filter_map(|id| positions.get(id).copied()).collect(),
-            None => (0..desired.volumes.len()).collect(),
-        };
-        indexes.sort_unstable();
-        Self { desired: Arc::clone(desired), positions: Rc::clone(positions), ids, indexes }
+        let mut entries: Vec<_> = ids.iter().flatten().filter_map(|id| listed.get(*id)).cloned().collect();
+        entries.sort_by_key(|entry| entry.content.is_snapshot());
+        Self { desired, listed, ids, entries }
     }
 
     /// Makes the pass a whole one.
     pub(crate) fn widen(&mut self) {
-        *self = Self::new(&self.desired, &self.positions, None);
+        (self.ids, self.entries) = (None, Vec::new());
     }
 
     /// Finds any entry of the desired state, visited or not.
-    pub(crate) fn find(&self, id: VolumeId) -> Option<&DesiredVolume> {
-        self.positions.get(&id).map(|index| &self.desired.volumes[*index])
+    pub(crate) fn find(&self, id: VolumeId) -> Option<&Arc<DesiredVolume>> {
+        self.listed.get(id)
     }
 
     /// Desired state of the pass.
@@ -61,9 +56,9 @@ impl Scope {
         self.ids.as_ref()
     }
 
-    /// Desired volumes to visit, in the order of the desired state.
-    pub(crate) fn volumes(&self) -> impl Iterator<Item = &DesiredVolume> {
-        self.indexes.iter().map(move |index| &self.desired.volumes[*index])
+    /// Desired volumes and snapshots to visit.
+    pub(crate) fn volumes(&self) -> &[Arc<DesiredVolume>] {
+        if self.ids.is_some() { &self.entries } else { &self.desired.volumes }
     }
 }
 
@@ -103,6 +98,11 @@ impl Marks {
         self.all.set(true);
     }
 
+    /// True if the next pass is to be a whole one.
+    pub(crate) fn is_all_marked(&self) -> bool {
+        self.all.get()
+    }
+
     /// Runs `work` in a task of its own, and rings for an entry when it ends.
     pub(crate) fn spawn<T: 'static>(
         self: &Rc<Self>,
@@ -119,9 +119,9 @@ impl Marks {
         self.doorbell.poll(context)
     }
 
-    /// Removes and returns the marked entries; `None` stands for all.
-    pub(crate) fn take(&self) -> Option<BTreeSet<VolumeId>> {
-        let ids = self.ids.take();
-        (!self.all.take()).then_some(ids)
+    /// Removes all marks, and returns the entries that were marked one by one.
+    pub(crate) fn take(&self) -> BTreeSet<VolumeId> {
+        self.all.set(false);
+        self.ids.take()
     }
 }

@@ -3,10 +3,11 @@
 //! Each job records its own outcome. A job that records none stays pending and runs again at once.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use basalt_clock::{mark, planted};
 use basalt_desired::{
-    Content, DesiredNode, DesiredPool, DesiredVolume, Problem, Provision, Reason, Tombstone,
+    Content, DesiredNode, DesiredPool, DesiredVolume, EntryChange, Problem, Provision, Reason, Tombstone,
 };
 use basalt_exports::{DRAIN_POLL, Withdrawal};
 use basalt_ids::{ClusterId, Epoch, Generation, VolumeId};
@@ -24,14 +25,18 @@ use crate::volumes::{
     volume_problem,
 };
 
-/// Runs one job to its end.
-pub(crate) async fn run(node: &Node, job: &Job, desired: &DesiredNode) {
+/// Runs one job to its end. `entry` is that of its volume in `desired`.
+pub(crate) async fn run(node: &Node, job: &Job, desired: &DesiredNode, entry: Option<Arc<DesiredVolume>>) {
     match job {
         Job::Listener(bind) => node.jobs.record(job, node.listeners.reconcile(*bind, desired)),
         Job::Pool(name) => reconcile_pool(node, job, name, desired).await,
         Job::Deletion(id) => delete_volume(node, job, *id, desired).await,
         Job::Trash(id) => trash_volume(node, job, *id, desired).await,
-        Job::Volume(id) => reconcile_volume(node, job, *id, desired).await,
+        Job::Volume(_) => {
+            if let Some(wanted) = entry {
+                reconcile_volume(node, job, &wanted, desired).await;
+            }
+        }
     }
 }
 
@@ -50,16 +55,22 @@ pub(crate) fn has_same_settings(one: &DesiredNode, other: &DesiredNode) -> bool 
 
 /// Makes the failed jobs due whose entries a new desired state has changed. All others keep their back-off,
 /// so that a stream of changes does not repeat them each time. `before` is `None` if the settings differ.
-pub(crate) fn retry_changed(node: &Node, before: Option<&DesiredNode>, after: &DesiredNode) {
+pub(crate) fn retry_changed(
+    node: &Node,
+    before: Option<&DesiredNode>,
+    after: &DesiredNode,
+    changes: &[EntryChange],
+) {
     fn differs<T: PartialEq>(before: &[T], after: &[T], is_own: impl Fn(&&T) -> bool) -> bool {
         before.iter().find(&is_own) != after.iter().find(&is_own)
     }
     let Some(before) = before else { return retry_all(node) };
+    let changed: BTreeSet<_> = changes.iter().map(|change| change.id).collect();
     node.jobs.reset(|job| match job {
         Job::Listener(_) | Job::Pool(_) => false,
         Job::Deletion(id) => differs(&before.tombstones, &after.tombstones, |it| it.volume == *id),
         Job::Trash(id) => differs(&before.trash, &after.trash, |it| it.volume == *id),
-        Job::Volume(id) => differs(&before.volumes, &after.volumes, |it| it.id == *id),
+        Job::Volume(id) => changed.contains(id),
     });
     // A snapshot that a mirror is to take waits only for its commit, which changes its own entry.
     let awaits_commit = |volume: &DesiredVolume| {
@@ -174,8 +185,7 @@ pub(crate) async fn vacate_volume(node: &Node, id: VolumeId) {
     node.volumes.invalidate(id);
 }
 
-async fn reconcile_volume(node: &Node, job: &Job, id: VolumeId, desired: &DesiredNode) {
-    let Some(wanted) = desired.volumes.iter().find(|volume| volume.id == id) else { return };
+async fn reconcile_volume(node: &Node, job: &Job, wanted: &Arc<DesiredVolume>, desired: &DesiredNode) {
     match provision(node, wanted, desired).await {
         // The snapshot that the volume waits for may have changed meanwhile, so the job runs again.
         Ok(None) if node.desired.current().is_some_and(|now| now.revision != desired.revision) => {}
@@ -191,7 +201,7 @@ async fn reconcile_volume(node: &Node, job: &Job, id: VolumeId, desired: &Desire
 /// Returns `None` for a volume that waits for a snapshot, and for a snapshot that its pool has expended.
 async fn provision(
     node: &Node,
-    wanted: &DesiredVolume,
+    wanted: &Arc<DesiredVolume>,
     desired: &DesiredNode,
 ) -> Result<Option<Provisioned>, ReconcileError> {
     let Some(pool) = node.pools.get(&wanted.pool) else {
@@ -336,7 +346,7 @@ async fn delete_once_saved(
 /// another one reaches the trash as such a snapshot.
 fn has_pending_snapshot(pool: &PoolClient, id: VolumeId, desired: &DesiredNode) -> bool {
     let is_ready = |id| matches!(pool.volume(id), Some(VolumeStatus::Ready(..)));
-    let is_pending = |snapshot: &DesiredVolume| {
+    let is_pending = |snapshot: &Arc<DesiredVolume>| {
         (snapshot.content, snapshot.provision) == (Content::SnapshotOf(id), Provision::Create)
             && snapshot.replication.is_none()
             && !is_ready(snapshot.id)

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 
 use basalt_bdev::{BlockDevice, LimitCounts, LimitedDevice, WriteHolds};
 use basalt_clock::{Instant, planted};
-use basalt_desired::{DesiredNode, NodeReport, Problem, Reason, VolumeReport};
+use basalt_desired::{DesiredNode, DesiredVolume, NodeReport, Problem, Reason, VolumeReport};
 use basalt_device_nvmf::LinkSecret;
 use basalt_ids::{ReplicaId, VolumeId};
 use basalt_nvmf_host::Route;
@@ -83,10 +83,10 @@ impl Exports {
     }
 
     /// Reconciles I/O limits, listeners and sockets, without waiting. Returns the latest time for the
-    /// next call.
-    pub fn reconcile(&self, desired: &DesiredNode) -> Instant {
+    /// next call. `volumes` must include each volume that has changed, or that is yet to be exported.
+    pub fn reconcile(&self, desired: &DesiredNode, volumes: &[Arc<DesiredVolume>]) -> Instant {
         self.holds.borrow_mut().expire(self.handle.now());
-        self.limiters.reconcile(self.handle.now(), desired);
+        self.limiters.reconcile(self.handle.now(), volumes);
         self.exporters.iter().map(|exporter| exporter.reconcile(desired)).min().unwrap_or(Instant::FAR_FUTURE)
     }
 

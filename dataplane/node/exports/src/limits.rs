@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use basalt_bdev::{LimitCounts, Limiter, Rates};
 use basalt_clock::Instant;
-use basalt_desired::{DesiredNode, IoLimits};
+use basalt_desired::{DesiredVolume, IoLimits};
 use basalt_ids::VolumeId;
 
 /// Place at which a volume's limits are applied.
@@ -27,11 +27,11 @@ impl Limiters {
         Arc::clone(self.0.borrow_mut().entry((volume, site)).or_default())
     }
 
-    /// Sets the limits of all volumes, also of those that are yet to be exported, and drops unused limiters.
-    pub(crate) fn reconcile(&self, now: Instant, desired: &DesiredNode) {
+    /// Drops unused limiters, and sets the limits of these volumes, also if they are yet to be exported.
+    pub(crate) fn reconcile(&self, now: Instant, volumes: &[Arc<DesiredVolume>]) {
         let mut limiters = self.0.borrow_mut();
         limiters.retain(|_, limiter| is_used(limiter));
-        for volume in &desired.volumes {
+        for volume in volumes {
             let key = (volume.id, Site::Target);
             if !volume.policy.limits.is_none() || limiters.contains_key(&key) {
                 limiters.entry(key).or_default().set(now, rates(volume.policy.limits));

@@ -6,14 +6,14 @@
 //! fails, and the reservation in force is reported under a higher number in case the change is committed
 //! later.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use basalt_clock::{Instant, mark, planted};
-use basalt_desired::{DesiredNode, Reservation};
+use basalt_desired::{DesiredNode, Entries, EntryChange, Reservation};
 use basalt_ids::{Epoch, VolumeId};
 use basalt_nvmf_target::{ReservationState, ReservationStore, Saved, StoreError};
 use futures::task::AtomicWaker;
@@ -36,7 +36,9 @@ pub struct Reservations {
 struct State {
     /// Committed reservations; `None` while the control plane does not persist any.
     committed: Option<Committed>,
-    /// Volumes of the desired state, by the UUID of their namespace.
+    /// Volumes of the desired state.
+    listed: Entries,
+    /// The same by the UUID of their namespace.
     volumes: BTreeMap<[u8; 16], (VolumeId, Epoch)>,
     served: BTreeMap<[u8; 16], Served>,
     /// Reservations that are not committed yet: those that unreplicated volumes have handed to their mirrors,
@@ -117,12 +119,12 @@ impl Reservations {
     /// with these. No mirror starts from a stored state, so replicated volumes are left as they are.
     pub fn correct(&self, desired: &mut DesiredNode) {
         let Some(committed) = &mut desired.reservations else { return };
-        let replicated = desired.volumes.iter().filter(|volume| volume.replication.is_some());
-        let replicated: BTreeSet<_> = replicated.map(|volume| volume.id).collect();
-        for served in self.inner().served.values().filter(|served| !replicated.contains(&served.volume)) {
+        let is_replicated = |id| desired.volumes.iter().any(|it| it.id == id && it.replication.is_some());
+        for served in self.inner().served.values() {
             let entry = committed_of(Some(committed), served.volume);
             let asked = served.change.as_ref().is_some_and(|change| change.wanted == *entry);
-            if entry.life == served.in_force.life && entry.state != served.in_force.state && !asked {
+            let differs = entry.life == served.in_force.life && entry.state != served.in_force.state;
+            if differs && !asked && !is_replicated(served.volume) {
                 committed.insert(served.volume, served.in_force.clone());
             }
         }
@@ -133,12 +135,20 @@ impl Reservations {
     pub fn commit(&self, committed: Option<BTreeMap<VolumeId, Reservation>>, desired: &DesiredNode) {
         let mut inner = self.inner();
         inner.committed = committed;
-        inner.volumes =
-            desired.volumes.iter().map(|volume| (volume.uuid, (volume.id, volume.epoch))).collect();
-        let State { committed, served, inherited, .. } = &mut *inner;
-        for single in desired.volumes.iter().filter(|volume| volume.replication.is_none()) {
-            let former = desired.former_access.get(&single.id);
-            inherited.extend(former.map(|former| (single.id, former.reservation.clone())));
+        let State { committed, listed, volumes, served, inherited, .. } = &mut *inner;
+        let changes = desired.volumes.changes_since(&std::mem::replace(listed, desired.volumes.clone()));
+        for before in changes.iter().filter_map(|change| change.before.as_ref()) {
+            if volumes.get(&before.uuid).is_some_and(|(id, _)| *id == before.id) {
+                volumes.remove(&before.uuid);
+            }
+        }
+        let after = changes.into_iter().filter_map(|EntryChange { after, .. }| after);
+        volumes.extend(after.map(|volume| (volume.uuid, (volume.id, volume.epoch))));
+        if !desired.former_access.is_empty() {
+            for single in desired.volumes.iter().filter(|volume| volume.replication.is_none()) {
+                let former = desired.former_access.get(&single.id);
+                inherited.extend(former.map(|former| (single.id, former.reservation.clone())));
+            }
         }
         inherited.retain(|id, left| {
             let known = committed_of(committed.as_ref(), *id);
@@ -159,10 +169,10 @@ impl Reservations {
         let inner = self.inner();
         let Some(committed) = &inner.committed else { return BTreeMap::new() };
         let uncommitted = inner.served.iter().filter_map(|(namespace, served)| {
-            let (_, epoch) = *inner.volumes.get(namespace)?;
             let (committed, wanted) = (committed_of(Some(committed), served.volume), served.wanted());
-            (committed.life == wanted.life && committed != wanted)
-                .then(|| (served.volume, (epoch, wanted.clone())))
+            let waits = committed.life == wanted.life && committed != wanted;
+            let (_, epoch) = *waits.then(|| inner.volumes.get(namespace))??;
+            Some((served.volume, (epoch, wanted.clone())))
         });
         uncommitted.collect()
     }

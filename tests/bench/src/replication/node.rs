@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use basalt_agent::nvme_tcp::{NvmeTcpExporter, NvmeTcpListeners};
 use basalt_agent::{Agent, AgentConfig, DiskOpener, LocalFuture, Ports, Reporter, StateStore, StoreError};
 use basalt_bdev::BlockDevice;
-use basalt_desired::{DesiredNode, NodeReport};
+use basalt_desired::{DesiredNode, KeyedReport};
 use basalt_nvmf_target::{Target, TargetOptions};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
 use basalt_reactor::{DiskError, Handle, ReactorOptions, ReactorThread};
@@ -116,5 +116,5 @@ impl StateStore for Machine {
 }
 
 impl Reporter for Machine {
-    fn report(&self, _: &NodeReport) {}
+    fn report(&self, _: &KeyedReport) {}
 }

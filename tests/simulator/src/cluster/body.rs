@@ -6,13 +6,16 @@ use crate::data::node::Node;
 use crate::run::Violation;
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_core::{Hello, NODE_PROTOCOL};
-use basalt_desired::{Content, DataKey, DesiredNode, DesiredVolume, NodeReport, Provision};
+use basalt_desired::{Content, DataKey, Delta, DesiredNode, DesiredVolume, KeyedReport, NodeReport, Provision};
 use basalt_model::{BootId, ClusterId, InstanceId, NodeName, Report, Revision, VolumeId};
+use basalt_wire::session::partial::{self, SentReports};
 use basalt_wire::session::{decode_desired, decode_report, encode_desired, encode_report};
 use prost::Message;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// Messages between a session and the agent's machine.
 #[derive(Debug, Default)]
@@ -63,6 +66,10 @@ pub(crate) struct AgentBody {
     told: Option<Report>,
     /// Report of the agent from which `told` was made.
     observed: Option<NodeReport>,
+    /// The same report as the daemon keeps it, and the memory of the session's partial reports.
+    keyed: KeyedReport,
+    sent: SentReports,
+    next_heartbeat: Instant,
     /// Generation of each tombstone that was carried out, and the incarnation that had sent it.
     deleted: BTreeMap<VolumeId, (u64, u64)>,
     /// Incarnation of the last desired state.
@@ -82,6 +89,9 @@ impl AgentBody {
             link,
             told: None,
             observed: None,
+            keyed: KeyedReport::default(),
+            sent: SentReports::new(&[]),
+            next_heartbeat: Instant::ORIGIN,
             deleted: BTreeMap::new(),
             incarnation: 0,
             random,
@@ -98,7 +108,7 @@ impl NodeBody for AgentBody {
             boot: self.boot,
             version_min: NODE_PROTOCOL.0,
             version_max: NODE_PROTOCOL.1,
-            features: BTreeSet::new(),
+            features: [Delta::FEATURE.to_owned()].into(),
             revision: Revision(self.link.seen.get()),
         }
     }
@@ -110,7 +120,7 @@ impl NodeBody for AgentBody {
 
     fn desired(&mut self, _now: Instant, desired: &DesiredNode) -> Result<(), Violation> {
         self.incarnation = desired.revision.incarnation;
-        let deleted = |volume: &&DesiredVolume| {
+        let deleted = |volume: &&Arc<DesiredVolume>| {
             self.deleted.get(&volume.id).is_some_and(|&(generation, incarnation)| {
                 // A node may get a new replica of a volume, which its old tombstone does not cover.
                 let is_new_replica = volume.replication.is_some() && volume.generation.0 > generation;
@@ -150,8 +160,15 @@ impl NodeBody for AgentBody {
         self.link.keys.replace(Some(keys));
     }
 
-    fn report(&mut self, _now: Instant, full: bool) -> Option<Report> {
-        if !full && self.told.is_some() && *self.link.report.borrow() == self.observed {
+    fn report(&mut self, now: Instant, full: bool) -> Option<Report> {
+        let mut full = full || self.told.is_none();
+        if full {
+            self.sent = SentReports::new(&[partial::FEATURE.to_owned()]);
+        } else if now >= self.next_heartbeat {
+            self.next_heartbeat = now + Duration::from_secs(1);
+            full = self.sent.count_heartbeat();
+        }
+        if !full && *self.link.report.borrow() == self.observed {
             return None;
         }
         let observed = self.observed.insert(self.link.report.borrow().clone()?);
@@ -165,14 +182,29 @@ impl NodeBody for AgentBody {
         if !full && self.told.as_ref() == Some(&report) {
             return None;
         }
-        self.told = Some(report.clone());
-        Some(report)
+        self.told = Some(report);
+        follow(&mut self.keyed, observed.clone());
+        let message = carried(&self.sent.prepare(&self.keyed).encode(self.name.as_str()));
+        Some(decode_report(message, "simulated", self.boot).expect("the agent's report can be read"))
     }
 
     fn restart(&mut self) {
         self.boot = BootId::from_random(u128::from(self.random.next_u64()));
         self.told = None;
     }
+}
+
+/// Makes a keyed report equal to a whole one.
+fn follow(keyed: &mut KeyedReport, mut whole: NodeReport) {
+    let (volumes, space) = (std::mem::take(&mut whole.volumes), std::mem::take(&mut whole.space));
+    for known in keyed.whole().volumes.iter().filter(|known| volumes.iter().all(|it| it.id != known.id)) {
+        keyed.remove_volume(known.id);
+    }
+    for volume in volumes {
+        let measured = space.get(&volume.id).copied();
+        keyed.set_volume(volume, measured);
+    }
+    keyed.set_node(whole);
 }
 
 /// Returns the message after encoding and decoding it, as the wire would.

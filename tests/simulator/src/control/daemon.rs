@@ -72,6 +72,8 @@ pub struct Daemon {
     pub hint: Option<MemberId>,
     /// Off until then.
     pub off_until: Option<Instant>,
+    /// Last desired state, which is the base of the next delta.
+    pub desired: Option<DesiredNode>,
 }
 
 impl Daemon {
@@ -80,7 +82,7 @@ impl Daemon {
 
     /// A daemon without a session.
     pub fn new(body: Box<dyn NodeBody>) -> Self {
-        Self { body, session: None, hint: None, off_until: None }
+        Self { body, session: None, hint: None, off_until: None, desired: None }
     }
 }
 
@@ -326,6 +328,7 @@ impl NodeBody for StandIn {
         }
         self.told = Some(observed.clone());
         Some(Report {
+            gone: Vec::new(),
             full,
             revision: self.seen,
             observed: changed.then_some(observed),

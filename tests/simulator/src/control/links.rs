@@ -7,6 +7,7 @@ use crate::event;
 use crate::run::Violation;
 use basalt_clock::{Instant, Random};
 use basalt_core::{NodeMessage, SessionId, SessionRefusal, ToNode};
+use basalt_desired::{Delta, DesiredNode};
 use basalt_model::{Lifecycle, MemberId, Revision};
 use std::time::Duration;
 
@@ -125,18 +126,26 @@ impl World {
                 self.close_at_member(number, id);
             }
             Some(ToNode::HeartbeatAck { .. }) => {}
-            Some(ToNode::DesiredDelta { .. }) => unreachable!("the daemon's hello offers no deltas"),
             Some(ToNode::DataKeys { keys, .. }) => daemon.body.data_keys(keys),
-            Some(ToNode::Desired { desired, .. }) => {
-                event!("daemon {number} is told revision {}", desired.revision);
-                self.oracle.told = self.oracle.told.max(Revision(desired.revision.index));
-                daemon.body.desired(now, &desired)?;
-                for tombstone in &desired.tombstones {
-                    self.oracle.retained.purged(now, tombstone.volume, tombstone.generation.0)?;
-                    self.tombstone_is_founded(tombstone.volume)?;
-                }
+            Some(ToNode::Desired { desired, .. }) => return self.on_desired(number, DesiredNode::clone(&desired)),
+            Some(ToNode::DesiredDelta { delta, .. }) => {
+                let desired = Delta::clone(&delta).apply(daemon.desired.as_ref());
+                return self.on_desired(number, desired.expect("a delta fits the state before it"));
             }
         }
+        Ok(())
+    }
+
+    fn on_desired(&mut self, number: usize, desired: DesiredNode) -> Result<(), Violation> {
+        let now = self.scheduler.now();
+        event!("daemon {number} is told revision {}", desired.revision);
+        self.oracle.told = self.oracle.told.max(Revision(desired.revision.index));
+        self.daemons[number].body.desired(now, &desired)?;
+        for tombstone in &desired.tombstones {
+            self.oracle.retained.purged(now, tombstone.volume, tombstone.generation.0)?;
+            self.tombstone_is_founded(tombstone.volume)?;
+        }
+        self.daemons[number].desired = Some(desired);
         Ok(())
     }
 

@@ -286,8 +286,8 @@ struct Reports {
 }
 
 impl Reporter for Reports {
-    fn report(&self, report: &NodeReport) {
-        *self.memory.report.borrow_mut() = Some(report.clone());
+    fn report(&self, report: &basalt_desired::KeyedReport) {
+        *self.memory.report.borrow_mut() = Some(report.whole());
         self.memory.reported.set(true);
     }
 }

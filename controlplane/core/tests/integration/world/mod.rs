@@ -366,6 +366,7 @@ pub fn observed(mib: u64) -> NodeObserved {
 pub fn full_report(mib: u64) -> Report {
     Report {
         full: true,
+        gone: Vec::new(),
         revision: Revision(0),
         observed: Some(observed(mib)),
         volumes: BTreeMap::new(),

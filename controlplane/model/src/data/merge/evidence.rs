@@ -84,7 +84,7 @@ impl<'a> Gathered<'a> {
             evidence.note(order.generation, false);
             evidence.places.entry(node.clone()).or_default().pool = Some(PoolName::new(&order.pool)?);
             if orders.revision >= evidence.ordered_at {
-                (evidence.order, evidence.ordered_at) = (Some(order), orders.revision);
+                (evidence.order, evidence.ordered_at) = (Some(&**order), orders.revision);
             }
         }
         for tombstone in &orders.tombstones {

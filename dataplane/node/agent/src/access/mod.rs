@@ -121,9 +121,8 @@ fn listed(node: &Node, id: VolumeId) -> Result<(DesiredVolume, PoolClient), Acce
     if node.stopped.get() {
         return Err(AccessError::Stopped);
     }
-    let found = node.desired.current().and_then(|desired| {
-        let wanted = desired.volumes.iter().find(|volume| volume.id == id && volume.content.is_snapshot())?;
-        Some((wanted.clone(), node.pools.get(&wanted.pool)?))
-    });
+    let wanted = node.desired.listed().snapshots.get(&id).cloned();
+    let found =
+        wanted.and_then(|wanted| Some((DesiredVolume::clone(&wanted), node.pools.get(&wanted.pool)?)));
     found.ok_or(AccessError::NotHere(id))
 }

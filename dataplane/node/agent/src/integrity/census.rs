@@ -144,5 +144,8 @@ fn publish(copy: &LocalCopy, now: IntegrityReport) {
             copy.shared.node.changed.ring_for(copy.id);
         }
     }
+    if now != before {
+        copy.shared.node.changed.mark(copy.id);
+    }
     copy.counted.replace(now);
 }

@@ -7,7 +7,7 @@
 //! repaired first (`copies`). An idle snapshot has no task: a pass starts one when there is work.
 //!
 //! No job waits for these tasks. They are aborted when the copy leaves the desired state, its pool closes or
-//! the agent stops. The reconciler's sweeps find their results.
+//! the agent stops. A new result of a census marks its entry for the reconciler's next pass.
 
 mod census;
 mod copies;
@@ -53,10 +53,29 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(900);
 pub(crate) struct Integrity {
     shared: Rc<Shared>,
     entries: RefCell<BTreeMap<VolumeId, Entry>>,
-    next_refresh: Cell<Instant>,
-    /// Timer for keyed passes, which must not use up the refreshes of the copies that they leave out.
-    next_keyed_refresh: Cell<Instant>,
-    next_poll: Cell<Instant>,
+    refreshes: Beat,
+    polls: Beat,
+}
+
+/// Counter of the intervals of a timer. A copy remembers the count at which it last did the timer's work, and
+/// so does it at its next visit, whichever pass that is.
+struct Beat {
+    count: Cell<u64>,
+    next: Cell<Instant>,
+}
+
+impl Beat {
+    fn new() -> Self {
+        Self { count: Cell::new(0), next: Cell::new(Instant::ORIGIN) }
+    }
+
+    fn count(&self, now: Instant, interval: Duration) -> u64 {
+        if self.next.get() <= now {
+            self.next.set(now + interval);
+            self.count.update(|count| count + 1);
+        }
+        self.count.get()
+    }
 }
 
 /// Surroundings that all tasks share.
@@ -79,7 +98,7 @@ struct LocalCopy {
     shared: Rc<Shared>,
     pool: PoolClient,
     device: Arc<LogicalVolume>,
-    spec: RefCell<DesiredVolume>,
+    spec: RefCell<Arc<DesiredVolume>>,
     /// Reason why the copy has no checksums yet.
     problem: RefCell<Option<Problem>>,
     /// Result of the last census.
@@ -101,6 +120,9 @@ struct Entry {
     /// Record, found blocks and the pool's counter of changes when a census was last asked for.
     seen: (Option<ScrubRecord>, u64, u64),
     shown: IntegrityReport,
+    /// Counts of the beats at the last refresh, and at the last one that was a poll.
+    refreshed: u64,
+    polled: u64,
 }
 
 impl Integrity {
@@ -119,33 +141,22 @@ impl Integrity {
         Self {
             shared: Rc::new(shared),
             entries: RefCell::default(),
-            next_refresh: Cell::new(Instant::ORIGIN),
-            next_keyed_refresh: Cell::new(Instant::ORIGIN),
-            next_poll: Cell::new(Instant::ORIGIN),
+            refreshes: Beat::new(),
+            polls: Beat::new(),
         }
     }
 
     /// Starts, wakes and aborts the tasks, without waiting.
     pub(crate) fn reconcile(&self, scope: &Scope, replication: &Replication) {
         let node = &self.shared.node;
-        let is_due = |next: &Cell<Instant>, interval: Duration| {
-            let is_due = next.get() <= node.handle.now();
-            if is_due {
-                next.set(node.handle.now() + interval);
-            }
-            is_due
-        };
-        let is_whole = scope.ids().is_none();
-        let timer = if is_whole { &self.next_refresh } else { &self.next_keyed_refresh };
-        let refreshes = is_due(timer, REFRESH_INTERVAL);
-        self.next_keyed_refresh.update(|next| next.max(self.next_refresh.get()));
-        let polls = is_whole && refreshes && is_due(&self.next_poll, self.shared.settings.poll);
+        let refresh = self.refreshes.count(node.handle.now(), REFRESH_INTERVAL);
+        let poll = self.polls.count(node.handle.now(), self.shared.settings.poll);
         let mut before: BTreeMap<VolumeId, Entry> = match scope.ids() {
             Some(ids) => ids.iter().filter_map(|id| self.entries.borrow_mut().remove_entry(id)).collect(),
             None => self.entries.take(),
         };
         let mut changes = BTreeMap::new();
-        for volume in scope.volumes().filter(|volume| volume.policy.checksums) {
+        for volume in scope.volumes().iter().filter(|volume| volume.policy.checksums) {
             let exists = node.volumes.entry(volume.id).is_some_and(|entry| entry.size > 0);
             let Some(pool) = node.pools.get(&volume.pool).filter(|_| exists) else { continue };
             let Some(mut entry) = before.remove(&volume.id).or_else(|| self.start(&pool, volume)) else {
@@ -157,11 +168,15 @@ impl Integrity {
             }
             entry.copy.set_spec(volume);
             entry.reconcile_scrub(volume, replication.scrubber(volume.id));
-            if refreshes {
+            if std::mem::replace(&mut entry.refreshed, refresh) != refresh {
+                let polls = std::mem::replace(&mut entry.polled, poll) != poll;
                 entry.refresh(
                     *changes.entry(&volume.pool).or_insert_with(|| pool.checksum_stats().changes),
                     polls,
                 );
+            } else if entry.has_news() {
+                // The sweep may not come back to this copy for a long time.
+                node.changed.mark(volume.id);
             }
             entry.resume_census();
             self.entries.borrow_mut().insert(volume.id, entry);
@@ -189,7 +204,7 @@ impl Integrity {
         self.entries.borrow_mut().values_mut().for_each(Entry::stop);
     }
 
-    fn start(&self, pool: &PoolClient, volume: &DesiredVolume) -> Option<Entry> {
+    fn start(&self, pool: &PoolClient, volume: &Arc<DesiredVolume>) -> Option<Entry> {
         let VolumeStatus::Ready(record, device) = pool.volume(volume.id)? else { return None };
         let shown = census::uncounted(record.scrub, &device);
         let copy = Rc::new(LocalCopy {
@@ -197,7 +212,7 @@ impl Integrity {
             shared: Rc::clone(&self.shared),
             pool: pool.clone(),
             device,
-            spec: RefCell::new(volume.clone()),
+            spec: RefCell::new(Arc::clone(volume)),
             problem: RefCell::default(),
             counted: RefCell::new(shown.clone()),
             census_doorbell: Notify::default(),
@@ -206,7 +221,15 @@ impl Integrity {
             has_new_replica: Cell::new(false),
         });
         let census = Some(self.shared.node.handle.spawn(census::run(Rc::clone(&copy))));
-        Some(Entry { copy, census, scrub: None, seen: (None, 0, 0), shown })
+        Some(Entry {
+            copy,
+            census,
+            scrub: None,
+            seen: (None, 0, 0),
+            shown,
+            refreshed: 0,
+            polled: self.polls.count.get(),
+        })
     }
 }
 
@@ -234,11 +257,6 @@ impl Entry {
     /// merely move wait for a poll. So does a clean copy when only its pool's `changes` have moved.
     fn refresh(&mut self, changes: u64, polls: bool) {
         let counted = self.copy.counted.borrow();
-        let essence = |report: &IntegrityReport| IntegrityReport {
-            unverified: report.unverified.map(|blocks| blocks.min(1)),
-            adopted: 0,
-            ..report.clone()
-        };
         if polls || essence(&counted) != essence(&self.shown) {
             self.shown.clone_from(&counted);
         }
@@ -247,6 +265,12 @@ impl Entry {
         if std::mem::replace(&mut self.seen, seen) != seen {
             self.copy.census_doorbell.ring();
         }
+    }
+
+    /// True if a refresh would show a census, or ask for one because a bad block was found.
+    fn has_news(&self) -> bool {
+        essence(&self.copy.counted.borrow()) != essence(&self.shown)
+            || self.copy.device.findings().found != self.seen.1
     }
 
     /// Starts the census of a snapshot again if its task has ended, and another census is asked for.
@@ -266,22 +290,30 @@ impl Entry {
     }
 }
 
+/// Returns a report without the counts that change with every write.
+fn essence(report: &IntegrityReport) -> IntegrityReport {
+    IntegrityReport {
+        unverified: report.unverified.map(|blocks| blocks.min(1)),
+        adopted: 0,
+        ..report.clone()
+    }
+}
+
 impl LocalCopy {
     /// Stored state of the scrubs; `None` while the copy is not in service.
     fn record(&self) -> Option<ScrubRecord> {
-        let VolumeStatus::Ready(record, _) = self.pool.volume(self.id)? else { return None };
-        Some(record.scrub)
+        self.pool.scrub_record(self.id)
     }
 
     fn is_snapshot(&self) -> bool {
         self.spec.borrow().content.is_snapshot()
     }
 
-    fn set_spec(&self, volume: &DesiredVolume) {
+    fn set_spec(&self, volume: &Arc<DesiredVolume>) {
         if *self.spec.borrow() == *volume {
             return;
         }
-        let before = self.spec.replace(volume.clone());
+        let before = self.spec.replace(Arc::clone(volume));
         if let Some((before, now)) = ReplicaSpec::of(&before).zip(ReplicaSpec::of(volume))
             && now.in_sync().any(|replica| before.in_sync().all(|known| known.id != replica.id))
         {

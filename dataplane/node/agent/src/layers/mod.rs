@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use basalt_clock::Instant;
-use basalt_desired::{DesiredNode, DesiredVolume, Problem};
+use basalt_desired::{DesiredVolume, Problem};
 use basalt_ids::VolumeId;
 use basalt_reactor::Handle;
 
@@ -28,13 +28,15 @@ pub use self::metering::Metering;
 use self::stack::{Runner, StackState};
 pub(crate) use self::stack::{Site, Stack};
 use crate::backoff::Backoff;
-use crate::scope::Marks;
+use crate::scope::{Marks, Scope};
 
 /// Layer stacks of all volumes of the node.
 pub(crate) struct Layers {
     builders: Vec<Rc<dyn LayerBuilder>>,
     runner: Runner,
     stacks: RefCell<BTreeMap<(VolumeId, Site), StackState>>,
+    /// Stacks that may not be live, or may have a builder that has not answered.
+    unfinished: RefCell<BTreeSet<(VolumeId, Site)>>,
     /// Volumes with an incomplete stack whose state has changed in the background.
     progressed: RefCell<BTreeSet<VolumeId>>,
 }
@@ -47,7 +49,8 @@ impl Layers {
         changed: Rc<Marks>,
     ) -> Self {
         let runner = Runner { handle: handle.clone(), backoff, changed };
-        Self { builders, runner, stacks: RefCell::default(), progressed: RefCell::default() }
+        let (stacks, unfinished, progressed) = Default::default();
+        Self { builders, runner, stacks, unfinished, progressed }
     }
 
     /// Applies a volume's policy to its stack, without waiting. Returns the stack, which is the same one
@@ -58,6 +61,7 @@ impl Layers {
             stacks.entry((volume.id, site)).or_insert_with(|| StackState::new(volume, site, &self.builders));
         state.set_policy(&volume.policy);
         state.advance(&self.runner);
+        self.unfinished.borrow_mut().insert((volume.id, site));
         state.stack()
     }
 
@@ -68,21 +72,23 @@ impl Layers {
 
     /// Collects the results of builders that waited, and retries those that failed. Returns the time of the
     /// next retry.
-    pub(crate) fn reconcile(&self, desired: &DesiredNode) -> Instant {
-        let mut stacks = self.stacks.borrow_mut();
-        // A live stack may be in use, and a volume is served on when it is no longer listed. A path stays in
-        // force then too, and releases its stack itself.
-        stacks.retain(|(id, site), state| {
-            state.is_live() || *site == Site::Mirror || desired.volumes.iter().any(|volume| volume.id == *id)
-        });
-        let mut next = Instant::FAR_FUTURE;
-        for ((id, _), state) in stacks.iter_mut() {
+    pub(crate) fn reconcile(&self, scope: &Scope) -> Instant {
+        let (mut stacks, mut next) = (self.stacks.borrow_mut(), Instant::FAR_FUTURE);
+        self.unfinished.borrow_mut().retain(|key @ (id, site)| {
+            let Some(state) = stacks.get_mut(key) else { return false };
+            // A live stack may be in use, and a volume is served on when it is no longer listed. A path stays
+            // in force then too, and releases its stack itself.
+            if !state.is_live() && *site != Site::Mirror && scope.find(*id).is_none() {
+                stacks.remove(key);
+                return false;
+            }
             let before = (!state.is_live()).then(|| state.problem());
             next = next.min(state.advance(&self.runner));
             if before.is_some_and(|before| before != state.problem()) {
                 self.progressed.borrow_mut().insert(*id);
             }
-        }
+            !state.is_live() || state.problem().is_some()
+        });
         next
     }
 

@@ -15,6 +15,7 @@ mod disk_health;
 mod entry;
 mod features;
 mod growth;
+mod notes;
 mod open;
 mod open_error;
 mod renewal;
@@ -54,8 +55,6 @@ use crate::config::AgentConfig;
 use crate::jobs::ReconcileError;
 use crate::ports::{DiskBinding, DiskOpener};
 
-/// Limit of the former disk paths that are remembered for a pool; older ones are forgotten.
-const FORMER_MAX: usize = 64;
 /// Longest wait of a pass for the owners of pools. It then goes on with their last state.
 const REFRESH_MAX: Duration = Duration::from_millis(20);
 
@@ -105,7 +104,7 @@ impl Pools {
             hot_bytes_max: config.mirror.hot_bytes_max,
             shares: RefCell::new(Shares::new(config)),
             entries: RefCell::default(),
-            usage: RefCell::default(),
+            usage: RefCell::new(Usage::new(config.sweep_step)),
             next_poll: Cell::new(Instant::ORIGIN),
             next_probe: Cell::new(handle.now()),
         }
@@ -325,48 +324,6 @@ impl Pools {
         })
     }
 
-    /// Copies the node's own notes on pools into the next desired state: the last checkpoint that was seen,
-    /// the paths that are no longer listed but may still hold the pool or its cache, a pool that a restored
-    /// control plane has forgotten, and a refused renewal.
-    pub(crate) fn carry_notes(&self, current: &DesiredNode, desired: &mut DesiredNode) {
-        let is_recovered = desired.revision.incarnation > current.revision.incarnation;
-        for wanted in &mut desired.pools {
-            let Some(before) = current.pools.iter().find(|pool| pool.name == wanted.name) else { continue };
-            wanted.refuses_renewal = before.refuses_renewal && wanted.renewal.is_some();
-            let held = self.get(&wanted.name).map(|open| open.id()).or(before.newer).or(before.id);
-            let is_behind = (is_recovered || before.newer.is_some()) && wanted.id.is_some();
-            wanted.newer = held.filter(|_| is_behind && held != wanted.id);
-            if wanted.id.is_none() || (before.id.is_some() && before.id != wanted.id) {
-                continue;
-            }
-            wanted.checkpoint = before.checkpoint;
-            let listed = |path: &str, pool: &DesiredPool| pool.disks.iter().any(|disk| disk.path == path);
-            let open = self.entry(&wanted.name).filter(|entry| entry.pool.is_some());
-            let cache_disks = |pool: &DesiredPool| pool.cache.clone().map_or(Vec::new(), |cache| cache.disks);
-            let in_use = |path: &&String| open.as_ref().is_none_or(|entry| entry.cache.runs_on(path));
-            let former = before.former_cache.iter().filter(in_use).cloned().chain(cache_disks(before));
-            wanted.former_cache =
-                former.filter(|path| !cache_disks(wanted).contains(path)).take(FORMER_MAX).collect();
-            let found =
-                open.is_some_and(|entry| entry.watches.iter().all(|watch| listed(watch.path(), before)));
-            let older = before.former.iter().filter(|_| !found);
-            let former = before.disks.iter().map(|disk| &disk.path).chain(older);
-            wanted.former = former.filter(|path| !listed(path, wanted)).take(FORMER_MAX).cloned().collect();
-        }
-    }
-
-    /// Records the last checkpoint of each open pool in a desired state, so that an older copy of its disks
-    /// is recognised after a restart. Records the refusals of renewals too.
-    pub(crate) fn note_checkpoints(&self, desired: &mut DesiredNode) {
-        let refusals: Vec<_> =
-            desired.pools.iter().map(|wanted| self.refuses_renewal(wanted, desired)).collect();
-        for (wanted, refuses) in desired.pools.iter_mut().zip(refusals) {
-            wanted.refuses_renewal = refuses;
-            let open = self.get(&wanted.name).filter(|open| wanted.id == Some(open.id()));
-            wanted.checkpoint = open.map_or(wanted.checkpoint, |open| open.last_checkpoint());
-        }
-    }
-
     /// Polls the health of all disks if that is due, and probes the faulted ones. Returns the time of the
     /// next poll.
     pub(crate) fn poll_disks(&self) -> Instant {
@@ -414,12 +371,19 @@ impl Pools {
         self.entry(name).is_some_and(|entry| entry.watches.iter().all(DiskWatch::is_readable))
     }
 
-    /// Learns what the pools on other reactors have changed by themselves.
-    pub(crate) async fn refresh_views(&self) {
-        let (pools, with_space) = (self.open_pools(), self.usage().is_due(self.handle.now()));
-        self.handle
-            .timeout(REFRESH_MAX, join_all(pools.iter().map(|(_, pool)| pool.refresh(with_space))))
-            .await;
+    /// Blocks of all open pools that have failed their checksums.
+    pub(crate) fn mismatches(&self) -> u64 {
+        self.open_pools().iter().flat_map(|(_, pool)| pool.checksum_stats().mismatches).sum()
+    }
+
+    /// Learns what the pools on other reactors have changed by themselves. Their owners compare all volumes
+    /// only for a whole pass and for a measurement.
+    pub(crate) async fn refresh_views(&self, is_whole: bool) {
+        let (pools, with_space) = (self.open_pools(), self.usage.borrow_mut().begin_pass(self.handle.now()));
+        let refresh = async |(_, pool): &(String, PoolClient)| {
+            if is_whole || with_space { pool.refresh(with_space).await } else { pool.refresh_briefly().await }
+        };
+        self.handle.timeout(REFRESH_MAX, join_all(pools.iter().map(refresh))).await;
     }
 
     /// Forgets closed pools that are not desired any more, and measures the use of space if that is due.
@@ -435,7 +399,7 @@ impl Pools {
         self.usage.borrow()
     }
 
-    /// Makes the next [`Self::refresh`] measure again.
+    /// Has [`Self::refresh`] measure again.
     pub(crate) fn invalidate_usage(&self) {
         self.usage.borrow_mut().invalidate();
     }

@@ -12,6 +12,9 @@ use basalt_lvol::{Pool, PoolClient, PoolUsage, VolumeSpace};
 
 /// Time for which a measurement is reported, unless a job has ended or a threshold was crossed meanwhile.
 const INTERVAL: Duration = Duration::from_secs(15);
+/// Time for each entry by which a large node puts off the measurement after a job. A measurement walks over
+/// all entries, so a stream of jobs then spends a fixed share of the time on it.
+const PAUSE_PER_ENTRY: Duration = Duration::from_millis(1);
 /// Interval between two polls of a pool that has not counted a new or deleted volume yet.
 const RECOUNT_POLL: Duration = Duration::from_millis(500);
 
@@ -29,7 +32,16 @@ pub struct SpaceCounts {
 /// Last measurement.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
-    measured_at: Option<Instant>,
+    /// Most entries of a node that measures at once after a job.
+    small: usize,
+    /// Time of the last measurement of the volumes, and the pause that follows it.
+    measured: Option<(Instant, Duration)>,
+    /// True if a job has ended since then, or that measurement may have read old views.
+    is_outdated: bool,
+    /// True if the views of pools on other reactors have just been refreshed for a measurement.
+    has_fresh_views: bool,
+    /// True if a job has ended since the pools were sampled.
+    is_sample_outdated: bool,
     /// Number of measurements and recounts so far.
     version: u64,
     /// Time of the next poll, while `space` is provisional.
@@ -83,41 +95,64 @@ impl Sample {
 }
 
 impl Usage {
-    /// Discards the measurement, after something was created, deleted or changed.
-    pub(super) fn invalidate(&mut self) {
-        self.measured_at = None;
+    pub(super) fn new(small: usize) -> Self {
+        Self { small, ..Self::default() }
     }
 
-    /// True if the volumes' space is to be measured, whatever the pools' thresholds say.
-    pub(super) fn is_due(&self, now: Instant) -> bool {
-        self.measured_at.is_none_or(|at| now.since(at) >= INTERVAL)
-            || self.recount_at.is_some_and(|at| now >= at)
+    /// Asks for a measurement, after something was created, deleted or changed.
+    pub(super) fn invalidate(&mut self) {
+        (self.is_outdated, self.is_sample_outdated) = (true, true);
+    }
+
+    /// Begins a pass. Returns true if its views of the pools must have the volumes' space.
+    pub(super) fn begin_pass(&mut self, now: Instant) -> bool {
+        self.has_fresh_views = self.is_due(now);
+        self.has_fresh_views
+    }
+
+    /// True if the volumes' space is to be measured or recounted, whatever the pools' thresholds say.
+    fn is_due(&self, now: Instant) -> bool {
+        self.is_old(now) || self.recount_at.is_some_and(|at| now >= at)
+    }
+
+    fn is_old(&self, now: Instant) -> bool {
+        self.measured
+            .is_none_or(|(at, pause)| now.since(at) >= if self.is_outdated { pause } else { INTERVAL })
     }
 
     /// Measures the open pools and their volumes, if that is due.
     pub(super) fn measure(&mut self, now: Instant, open: &[(String, PoolClient)], desired: &DesiredNode) {
-        let pools: Vec<_> = open.iter().map(|(name, pool)| (name, pool, Sample::of(pool))).collect();
-        let crossed = pools.iter().any(|(name, _, seen)| {
-            self.pools.get(*name).is_none_or(|before| before.thresholds != seen.thresholds)
+        let samples: BTreeMap<_, _> =
+            open.iter().map(|(name, pool)| (name.clone(), Sample::of(pool))).collect();
+        let crossed = samples.iter().any(|(name, seen)| {
+            self.pools.get(name).is_none_or(|before| before.thresholds != seen.thresholds)
         });
-        if !crossed && self.measured_at.is_some_and(|at| now.since(at) < INTERVAL) {
-            if self.recount_at.is_some_and(|at| now >= at) {
-                self.fetch_counts(now, open, desired);
-            }
+        let measures = crossed || self.is_old(now);
+        if std::mem::take(&mut self.is_sample_outdated) || measures {
+            self.pools = samples;
+        }
+        let large = Some(desired.volumes.len()).filter(|entries| *entries > self.small);
+        let pause = large.map_or(Duration::ZERO, |entries| {
+            PAUSE_PER_ENTRY.saturating_mul(u32::try_from(entries).unwrap_or(u32::MAX)).min(INTERVAL)
+        });
+        if measures || self.is_due(now) {
+            self.fetch_counts(open, desired);
+            let is_provisional = open.iter().any(|(_, pool)| pool.is_space_provisional());
+            self.recount_at = is_provisional.then(|| now + pause.max(RECOUNT_POLL));
+        }
+        if !measures {
             return;
         }
-        self.measured_at = Some(now);
-        self.fetch_counts(now, open, desired);
+        (self.measured, self.is_outdated) = (Some((now, pause)), !self.has_fresh_views);
         // Space that hosts have trimmed counts as free in the next measurement.
-        pools.iter().for_each(|(_, pool, _)| pool.tell(Pool::reclaim_idle));
-        self.allocated = pools.iter().flat_map(|(_, pool, _)| pool.allocated()).collect();
-        let trash = pools.iter().flat_map(|(_, pool, _)| pool.trash());
+        open.iter().for_each(|(_, pool)| pool.tell(Pool::reclaim_idle));
+        self.allocated = open.iter().flat_map(|(_, pool)| pool.allocated()).collect();
+        let trash = open.iter().flat_map(|(_, pool)| pool.trash());
         self.trash = trash.map(|volume| (volume.id, volume.reclaimable)).collect();
-        self.pools = pools.into_iter().map(|(name, _, seen)| (name.clone(), seen)).collect();
     }
 
     /// Takes the count of each pool. A large change is counted in the background, for a later call.
-    fn fetch_counts(&mut self, now: Instant, pools: &[(String, PoolClient)], desired: &DesiredNode) {
+    fn fetch_counts(&mut self, pools: &[(String, PoolClient)], desired: &DesiredNode) {
         self.version += 1;
         let sources = desired.volumes.iter().filter_map(|volume| match volume.content {
             Content::SnapshotOf(source) => Some((volume.id, source)),
@@ -135,11 +170,9 @@ impl Usage {
             (name.clone(), all.into())
         };
         self.space = pools.iter().map(of_pool).collect();
-        self.recount_at =
-            pools.iter().any(|(_, pool)| pool.is_space_provisional()).then(|| now + RECOUNT_POLL);
     }
 
-    /// Number that changes with every measurement. The end of any job causes one.
+    /// Number that changes with every measurement of the volumes.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::future::ready;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_clock::Instant;
@@ -30,7 +31,7 @@ pub(super) struct NodeDialer {
     /// Weak, like `replicas`, so that the tasks of a mirror keep no pool open when the agent is gone.
     pub(super) exports: Weak<Exports>,
     pub(super) replicas: Weak<Replicas>,
-    pub(super) spec: Rc<RefCell<DesiredVolume>>,
+    pub(super) spec: Rc<RefCell<Arc<DesiredVolume>>>,
     /// Recent links for which RDMA was tried.
     pub(super) links: Rc<RefCell<Vec<(ReplicaId, Instant)>>>,
     pub(super) verdicts: Rc<Verdicts>,

@@ -19,18 +19,21 @@ mod peers;
 mod progress;
 mod replicas;
 mod report;
+mod silence;
 mod snapshots;
 mod spec;
 mod verdicts;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_clock::Instant;
-use basalt_desired::{DesiredNode, DesiredVolume, MirrorPhase, VolumeHealth, VolumeReport};
+use basalt_desired::{DesiredNode, DesiredVolume, EntryChange, MirrorPhase, VolumeHealth, VolumeReport};
 use basalt_exports::{DRAIN_POLL, Withdrawal};
 use basalt_ids::{Epoch, VolumeId};
 use basalt_lvol::PoolClient;
@@ -42,7 +45,7 @@ use self::path::{Path, PathContext};
 use self::progress::Progress;
 use self::replicas::Replicas;
 pub use self::report::MirrorCounts;
-pub(crate) use self::report::{hosts, unlisted};
+pub(crate) use self::report::hosts;
 use self::snapshots::SnapshotCopies;
 pub(crate) use self::snapshots::{awaits_snapshot, holds};
 pub(crate) use self::spec::{ReplicaSpec, validate};
@@ -105,10 +108,12 @@ impl Replication {
     /// Tells running mirrors of committed set changes, and members of issued epochs, before the state is
     /// stored, so that writes do not wait for a slow or full data directory. That is safe because no mirror
     /// starts from a stored state.
-    pub(crate) fn forward_set_changes(&self, desired: &DesiredNode) {
+    pub(crate) fn forward_set_changes(&self, desired: &DesiredNode, changes: &[EntryChange]) {
         let mut paths = self.paths.borrow_mut();
-        self.context.verdicts.judge(desired, &paths, &self.replicas);
-        for spec in ReplicaSpec::of_volumes(desired) {
+        let changed =
+            Vec::from_iter(ReplicaSpec::of_volumes(changes.iter().flat_map(|change| &change.after)));
+        self.context.verdicts.judge(desired, &changed, &paths, &self.replicas);
+        for spec in changed {
             if let Some(path) = paths.get_mut(&spec.volume.id) {
                 path.forward_set_change(spec);
             }
@@ -128,14 +133,22 @@ impl Replication {
     pub(crate) fn reconcile(&self, scope: &Scope) -> Instant {
         let desired: &DesiredNode = scope.desired();
         self.end_deleted_paths(desired);
-        self.paths.borrow_mut().retain(|_, path| !path.has_ended());
-        let next = self.copies.reconcile(scope);
-        for spec in scope.volumes().filter_map(ReplicaSpec::of).filter(|spec| spec.source().is_none()) {
-            if self.may_add_path(spec.volume.id) {
-                self.add_path(spec);
+        let ids = scope.ids().cloned().unwrap_or_else(|| self.paths.borrow().keys().copied().collect());
+        for id in &ids {
+            if let Entry::Occupied(path) = self.paths.borrow_mut().entry(*id)
+                && path.get().has_ended()
+            {
+                path.remove();
             }
-            if let Some(path) = self.paths.borrow_mut().get_mut(&spec.volume.id) {
-                path.set_spec(&self.context, spec);
+        }
+        let next = self.copies.reconcile(scope);
+        for volume in scope.volumes() {
+            let Some(spec) = ReplicaSpec::of(volume).filter(|spec| spec.source().is_none()) else { continue };
+            if !self.has_path(volume.id) && self.may_add_path(volume.id) {
+                self.add_path(volume);
+            }
+            if let Some(path) = self.paths.borrow_mut().get_mut(&volume.id) {
+                path.set_spec(&self.context, volume);
             }
             self.replicas.reconcile(spec, scope);
         }
@@ -150,14 +163,9 @@ impl Replication {
     }
 
     /// True unless a replicated volume lacks its path, or that path has another desired state.
-    pub(crate) fn is_path_current(&self, volume: &DesiredVolume) -> bool {
+    pub(crate) fn is_path_current(&self, volume: &Arc<DesiredVolume>) -> bool {
         ReplicaSpec::of(volume).is_none_or(|spec| spec.source().is_some())
             || self.paths.borrow().get(&volume.id).is_some_and(|path| path.has_spec(volume))
-    }
-
-    /// Time for a report of the first target that becomes silent after `since`, unless it is heard before.
-    pub(crate) fn next_silence(&self, since: Instant) -> Instant {
-        self.replicas.next_silence(since)
     }
 
     /// Provisions a replica of a volume or snapshot, and exports it to its peers. Returns `None` while it
@@ -165,7 +173,7 @@ impl Replication {
     pub(crate) async fn provision(
         &self,
         pool: &PoolClient,
-        wanted: &DesiredVolume,
+        wanted: &Arc<DesiredVolume>,
         desired: &DesiredNode,
     ) -> Result<Option<Provisioned>, ReconcileError> {
         let Some(spec) = ReplicaSpec::of(wanted) else { return Ok(None) };
@@ -178,7 +186,7 @@ impl Replication {
                 // Hosts may be using the volume without a mirror. Their last write must end before one
                 // starts.
                 self.node.volumes.withdraw(wanted.id, Withdrawal::ForNow).await?;
-                self.add_path(spec);
+                self.add_path(wanted);
             }
             self.replicas.provision_volume(pool, spec, desired).await
         };
@@ -203,7 +211,7 @@ impl Replication {
         while self.paths.borrow().get(&id).is_some_and(Path::is_busy) {
             self.node.handle.sleep(DRAIN_POLL).await;
         }
-        self.replicas.await_snapshot_writers(id).await;
+        self.replicas.await_snapshot_writers(id, None).await;
         self.replicas.close(id);
         self.node.layers.release(id, Site::Replica);
     }
@@ -240,7 +248,7 @@ impl Replication {
     ) {
         let (paths, now) = (self.paths.borrow(), self.node.handle.now());
         let mut before = self.progress.take();
-        for (volume, report) in scope.volumes().zip(reports) {
+        for (volume, report) in scope.volumes().iter().zip(reports) {
             let Some(spec) = ReplicaSpec::of(volume) else { continue };
             let path = paths.get(&volume.id);
             let pool = self.node.pools.get(&volume.pool).filter(|_| report.size > 0);
@@ -296,9 +304,9 @@ impl Replication {
             && !self.node.volumes.entry(id).is_some_and(|entry| entry.exported && !entry.replicated)
     }
 
-    fn add_path(&self, spec: ReplicaSpec<'_>) {
-        let used = self.inherited.get(&spec.volume.id).copied();
-        self.paths.borrow_mut().entry(spec.volume.id).or_insert_with(|| Path::new(spec, used));
+    fn add_path(&self, volume: &Arc<DesiredVolume>) {
+        let used = self.inherited.get(&volume.id).copied();
+        self.paths.borrow_mut().entry(volume.id).or_insert_with(|| Path::new(volume, used));
     }
 
     /// Ends the paths of deleted volumes and replicas, even if their pool is not open.

@@ -48,7 +48,7 @@ pub(super) struct PathContext {
 pub(super) struct Path {
     id: VolumeId,
     /// Newest desired state, shared with the dialer. It stays in force if the volume is not listed any more.
-    spec: Rc<RefCell<DesiredVolume>>,
+    spec: Rc<RefCell<Arc<DesiredVolume>>>,
     stage: Stage,
     /// Highest epoch at which a mirror may have started here.
     used: Option<Epoch>,
@@ -94,17 +94,15 @@ struct Target {
 }
 
 impl Path {
-    pub(super) fn new(spec: ReplicaSpec<'_>, used: Option<Epoch>) -> Self {
-        let (id, spec) = (spec.volume.id, Rc::new(RefCell::new(spec.volume.clone())));
+    pub(super) fn new(volume: &Arc<DesiredVolume>, used: Option<Epoch>) -> Self {
+        let (id, spec) = (volume.id, Rc::new(RefCell::new(Arc::clone(volume))));
         Self { id, spec, stage: Stage::Closed, used, failures: BTreeMap::new(), closing: None, problem: None }
     }
 
     /// Applies a desired state that has been stored.
-    pub(super) fn set_spec(&mut self, context: &PathContext, spec: ReplicaSpec<'_>) {
-        if self.has_spec(spec.volume) {
-            return;
-        }
-        let before = self.spec.replace(spec.volume.clone());
+    pub(super) fn set_spec(&mut self, context: &PathContext, volume: &Arc<DesiredVolume>) {
+        let Some(spec) = ReplicaSpec::of(volume).filter(|_| !self.has_spec(volume)) else { return };
+        let before = self.spec.replace(Arc::clone(volume));
         let Stage::Open(open) = &mut self.stage else { return };
         open.in_effect = false;
         let same_slot = ReplicaSpec::of(&before).is_some_and(|before| before.local.slot == spec.local.slot);
@@ -120,7 +118,7 @@ impl Path {
     }
 
     /// True if the path has been given this desired state.
-    pub(super) fn has_spec(&self, volume: &DesiredVolume) -> bool {
+    pub(super) fn has_spec(&self, volume: &Arc<DesiredVolume>) -> bool {
         *self.spec.borrow() == *volume
     }
 

@@ -5,11 +5,10 @@
 //! the node has, so that only the changes since then are copied. A replica is never relabelled with another
 //! id.
 
-use std::cell::{Ref, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::time::Duration;
 
 use basalt_bdev::{BlockDevice, BlockSize};
 use basalt_clock::{Instant, mark, planted};
@@ -17,10 +16,12 @@ use basalt_desired::{Content, DesiredNode, DesiredVolume, Problem, Provision, Re
 use basalt_exports::DRAIN_POLL;
 use basalt_ids::{Epoch, ReplicaId, VolumeId};
 use basalt_lvol::{PoolClient, VolumeStatus};
+use basalt_reactor::Handle;
 use basalt_replica::{Holder, Member};
 use basalt_replica_wire::{Call, CallError, LocalFuture, Reply, Responder, Session};
 
 use super::dependencies::Dependencies;
+use super::silence::SilenceClock;
 use super::snapshots::{SnapshotCopies, awaits_snapshot, holds, no_room};
 use super::spec::ReplicaSpec;
 use crate::jobs::ReconcileError;
@@ -29,14 +30,12 @@ use crate::pools::stops_rebuilds;
 use crate::scope::Scope;
 use crate::volumes::{Provisioned, find_or_create, may_convert_import, new_snapshot, volume_problem};
 
-/// Delay of the check for silent targets, so that the volumes of a lost node share a few reports.
-const SILENCE_BATCH: Duration = Duration::from_millis(25);
-
 /// Replicas of the node.
 pub(super) struct Replicas {
     node: Dependencies,
     copies: Rc<SnapshotCopies>,
     members: RefCell<BTreeMap<VolumeId, LocalMember>>,
+    silence: SilenceClock,
 }
 
 /// Member that runs beside a replica.
@@ -47,6 +46,8 @@ pub(super) struct LocalMember {
     stack: Stack,
     /// Epoch of a target on another node, and the time since which it is expected.
     expected: Option<(Epoch, Instant)>,
+    /// Start of the last silence that the reconciler was told of.
+    announced: Cell<Option<Instant>>,
     /// In-sync set of the member record, while no target is named.
     pub(super) stored: Option<StoredSet>,
 }
@@ -82,7 +83,7 @@ impl LocalMember {
 
 impl Replicas {
     pub(super) fn new(node: &Dependencies, copies: Rc<SnapshotCopies>) -> Self {
-        Self { node: node.clone(), copies, members: RefCell::default() }
+        Self { node: node.clone(), copies, members: RefCell::default(), silence: SilenceClock::default() }
     }
 
     /// Member of a volume's replica, while it runs.
@@ -94,6 +95,12 @@ impl Replicas {
     pub(super) fn silent_target(&self, id: VolumeId) -> Option<Epoch> {
         let (epoch, from) = self.member(id)?.silent_from()?;
         (from <= self.node.handle.now()).then_some(epoch)
+    }
+
+    /// The same, but only once this process has itself been running during the silence.
+    pub(super) fn confirmed_silent_target(&self, id: VolumeId) -> Option<Epoch> {
+        let (epoch, from) = self.member(id)?.silent_from()?;
+        self.silence.confirms(from).then_some(epoch)
     }
 
     /// Finds or creates the replica of a volume, and runs its member. Returns `None` while it waits for a
@@ -191,6 +198,7 @@ impl Replicas {
                     block,
                     stack: stack.clone(),
                     expected: None,
+                    announced: Cell::new(None),
                     stored: None,
                 };
                 members.borrow_mut().insert(volume, local);
@@ -220,7 +228,7 @@ impl Replicas {
         if !spec.is_in_sync() && !holds(pool, spec) {
             return Ok(None);
         }
-        self.await_snapshot_writers(id).await;
+        self.await_snapshot_writers(id, spec.source()).await;
         let copy = DesiredVolume { provision: Provision::Expect, ..spec.volume.clone() };
         let (device, unapplied) = find_or_create(pool, &copy, false).await?;
         let holder = Holder::new(&self.node.handle, pool, id).map_err(|error| volume_problem(&error))?;
@@ -249,16 +257,20 @@ impl Replicas {
         self.node.volumes.mark_replica_closed(id);
     }
 
-    /// Waits until neither a member nor a copy from another node writes a snapshot.
-    pub(super) async fn await_snapshot_writers(&self, id: VolumeId) {
-        let is_taking = || self.members.borrow().values().any(|local| local.member.is_taking(id));
+    /// Waits until neither a member nor a copy from another node writes a snapshot. `source` is its volume,
+    /// if that is known.
+    pub(super) async fn await_snapshot_writers(&self, id: VolumeId, source: Option<VolumeId>) {
+        let is_taking = || match source {
+            Some(source) => self.member(source).is_some_and(|local| local.member.is_taking(id)),
+            None => self.members.borrow().values().any(|local| local.member.is_taking(id)),
+        };
         while self.copies.is_running(id) || is_taking() {
             self.node.handle.sleep(DRAIN_POLL).await;
         }
     }
 
     /// Passes the parts of the desired state on to a member that cannot wait for a job.
-    pub(super) fn reconcile(&self, spec: ReplicaSpec<'_>, scope: &Scope) {
+    pub(super) fn reconcile(self: &Rc<Self>, spec: ReplicaSpec<'_>, scope: &Scope) {
         let (id, now) = (spec.volume.id, self.node.handle.now());
         let mut members = self.members.borrow_mut();
         let Some(local) = members.get_mut(&id) else { return };
@@ -280,12 +292,34 @@ impl Replicas {
         let expects = spec.is_in_sync() && spec.replication.target.is_some_and(|target| target != local.id);
         let known = local.expected.filter(|(known, _)| *known == epoch);
         local.expected = expects.then(|| known.unwrap_or((epoch, now)));
+        if expects && !self.silence.is_running.replace(true) {
+            drop(self.node.handle.spawn(Self::watch_targets(Rc::downgrade(self), self.node.handle.clone())));
+        }
     }
 
-    pub(super) fn next_silence(&self, since: Instant) -> Instant {
-        let members = self.members.borrow();
-        let times = members.values().filter_map(LocalMember::silent_from).map(|(_, at)| at);
-        times.filter(|at| *at > since).min().map_or(Instant::FAR_FUTURE, |at| at + SILENCE_BATCH)
+    /// Rings for each volume whose target has become silent, for as long as a target is expected.
+    async fn watch_targets(this: Weak<Self>, handle: Handle) {
+        while let Some(next) = this.upgrade().and_then(|this| this.tick()) {
+            handle.sleep_until(next).await;
+        }
+    }
+
+    /// Returns the time of the next tick. A target that is expected or heard from now on has a whole lease.
+    fn tick(&self) -> Option<Instant> {
+        let now = self.node.handle.now();
+        self.silence.tick(now);
+        let (mut first, mut expects) = (now + Call::LEASE, false);
+        for (id, local) in self.members.borrow().iter() {
+            let Some((_, from)) = local.silent_from() else { continue };
+            expects = true;
+            if !self.silence.confirms(from) {
+                first = first.min(from);
+            } else if local.announced.replace(Some(from)) != Some(from) {
+                self.node.changed.ring_for(*id);
+            }
+        }
+        self.silence.is_running.set(expects);
+        expects.then(|| SilenceClock::next_tick(now, first))
     }
 }
 

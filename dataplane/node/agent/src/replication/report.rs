@@ -1,22 +1,17 @@
 //! Reports and counters of replicas.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use basalt_desired::{
-    DesiredNode, MirrorPhase, MirrorReport, Problem, Reason, ReplicaReport, UnlistedReplica, VolumeHealth,
-    VolumeReport,
-};
+use basalt_desired::{MirrorPhase, MirrorReport, Problem, Reason, ReplicaReport, VolumeHealth, VolumeReport};
 use basalt_exports::Exports;
-use basalt_ids::{ReplicaId, VolumeId};
+use basalt_ids::VolumeId;
 use basalt_lvol::PoolClient;
-use basalt_lvol::layout::Membership;
 use basalt_mirror::{Mirror, MirrorStats};
 
 use super::dependencies::Dependencies;
 use super::path::Path;
 use super::replicas::Replicas;
 use super::spec::ReplicaSpec;
-use crate::pools::Pools;
 use crate::volumes::released;
 
 /// Counters of a mirror that runs on this node.
@@ -50,7 +45,7 @@ pub(super) fn replica_report(
     ReplicaReport {
         id: spec.local.id,
         block_size: pool.map(|pool| pool.block_size().bytes()),
-        silent_target: replicas.silent_target(id),
+        silent_target: replicas.confirmed_silent_target(id),
         hosts,
         mirror: spec.volume.is_target().then(mirror),
         copied_percent: None,
@@ -85,27 +80,4 @@ pub(super) fn keep_readable(report: &mut VolumeReport) {
         report.shortfall = Some(problem.clone());
         report.health = VolumeHealth::Online;
     }
-}
-
-/// Replicas in the open pools that the desired state does not list. Of two for one volume, the later one.
-pub(crate) fn unlisted(pools: &Pools, desired: &DesiredNode) -> BTreeMap<VolumeId, UnlistedReplica> {
-    let listed: BTreeSet<_> = ReplicaSpec::of_volumes(desired)
-        .map(|spec| (spec.volume.id, &spec.volume.pool, spec.local.id))
-        .collect();
-    let trash = desired.trash.iter().map(|gone| (gone.volume, (&gone.pool, None)));
-    let deleted = desired.tombstones.iter().map(|gone| (gone.volume, (&gone.pool, gone.replica)));
-    let deleted: BTreeMap<_, _> = deleted.chain(trash).collect();
-    let mut found = Vec::new();
-    for (name, pool) in &pools.open_pools() {
-        for (volume, Membership { replica: id, block_bytes: block_size, .. }, size) in pool.replicas() {
-            let is_deleted = |(pool, replica): &(&String, Option<ReplicaId>)| {
-                *pool == name && replica.is_none_or(|last| last >= id)
-            };
-            if !listed.contains(&(volume, name, id)) && !deleted.get(&volume).is_some_and(is_deleted) {
-                found.push((volume, UnlistedReplica { pool: name.clone(), id, block_size, size }));
-            }
-        }
-    }
-    found.sort_by_key(|(_, replica)| replica.id);
-    found.into_iter().collect()
 }

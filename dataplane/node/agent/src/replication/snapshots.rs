@@ -125,7 +125,7 @@ impl SnapshotCopies {
     /// Starts and cancels copies. Returns the time of the next retry. A snapshot that is to be copied is
     /// never steady, so every scope has it.
     pub(super) fn reconcile(self: &Rc<Self>, scope: &Scope) -> Instant {
-        let specs = scope.volumes().filter_map(ReplicaSpec::of);
+        let specs = scope.volumes().iter().filter_map(|volume| ReplicaSpec::of(volume));
         let mut specs: Vec<_> = specs.filter(|spec| spec.is_to_copy()).collect();
         specs.sort_by_cached_key(|spec| earlier(*spec, scope).len());
         let ids: BTreeSet<VolumeId> = specs.iter().map(|spec| spec.volume.id).collect();

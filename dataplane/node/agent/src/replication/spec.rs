@@ -1,6 +1,7 @@
 //! Desired state of a replica: its meaning for this node, and its validation.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use basalt_bdev::BlockSize;
 use basalt_desired::{Content, DesiredNode, DesiredReplica, DesiredReplication, DesiredVolume, ReplicaRole};
@@ -26,12 +27,14 @@ impl<'a> ReplicaSpec<'a> {
     }
 
     pub(crate) fn find(desired: &'a DesiredNode, id: VolumeId) -> Option<Self> {
-        desired.volumes.iter().find(|volume| volume.id == id).and_then(Self::of)
+        desired.volumes.iter().find(|volume| volume.id == id).and_then(|volume| Self::of(volume))
     }
 
-    /// Replicas of a node, without those of snapshots.
-    pub(crate) fn of_volumes(desired: &'a DesiredNode) -> impl Iterator<Item = Self> {
-        desired.volumes.iter().filter_map(Self::of).filter(|spec| spec.source().is_none())
+    /// Replicas among these entries, without those of snapshots.
+    pub(crate) fn of_volumes(
+        entries: impl Iterator<Item = &'a Arc<DesiredVolume>>,
+    ) -> impl Iterator<Item = Self> {
+        entries.filter_map(|entry| Self::of(entry)).filter(|spec| spec.source().is_none())
     }
 
     /// Volume that a snapshot is of; `None` for a volume. An import is its own source.

@@ -50,9 +50,16 @@ impl Verdicts {
     }
 
     /// Judges the nodes from which a new desired state takes a silent target, and tells the mirrors.
+    /// `changed` are the replicas whose entries it has changed.
     ///
     /// Call it before the members learn of the new epochs: a successor's fence ends the silence.
-    pub(super) fn judge(&self, desired: &DesiredNode, paths: &BTreeMap<VolumeId, Path>, replicas: &Replicas) {
+    pub(super) fn judge(
+        &self,
+        desired: &DesiredNode,
+        changed: &[ReplicaSpec<'_>],
+        paths: &BTreeMap<VolumeId, Path>,
+        replicas: &Replicas,
+    ) {
         let now = self.handle.now();
         let deposed = |spec: ReplicaSpec<'_>| {
             let silent = replicas.silent_target(spec.volume.id)?;
@@ -70,10 +77,12 @@ impl Verdicts {
             paths.values().filter_map(|path| path.with_spec(heard)).any(|at| now < at + Call::LEASE)
         };
         let epochs = || -> BTreeMap<VolumeId, Epoch> {
-            ReplicaSpec::of_volumes(desired).map(|spec| (spec.volume.id, spec.volume.epoch)).collect()
+            ReplicaSpec::of_volumes(desired.volumes.iter())
+                .map(|spec| (spec.volume.id, spec.volume.epoch))
+                .collect()
         };
         self.nodes.borrow_mut().retain(|_, verdict| now < verdict.end);
-        let nodes: BTreeSet<String> = ReplicaSpec::of_volumes(desired).filter_map(deposed).collect();
+        let nodes: BTreeSet<String> = changed.iter().copied().filter_map(deposed).collect();
         for node in nodes {
             if let Some(verdict) = self.nodes.borrow_mut().get_mut(&node) {
                 verdict.epochs = epochs();

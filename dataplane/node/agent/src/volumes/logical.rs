@@ -48,13 +48,13 @@ pub(crate) fn may_convert_import(wanted: &DesiredVolume, desired: &DesiredNode) 
     else {
         return false;
     };
-    let is_import = |it: &DesiredVolume| {
+    let is_import = |it: &Arc<DesiredVolume>| {
         it.id == id
             && matches!(it.content, Content::Imported { .. })
             && it.replication.is_none()
             && is_made_for(it, wanted)
     };
-    let needs_it = |it: &DesiredVolume| {
+    let needs_it = |it: &Arc<DesiredVolume>| {
         it.id != wanted.id && [wanted.content, Content::Imported { base: Some(id) }].contains(&it.content)
     };
     desired.volumes.iter().any(is_import) && !desired.volumes.iter().any(needs_it)

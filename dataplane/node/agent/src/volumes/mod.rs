@@ -12,6 +12,7 @@ mod trash;
 use std::cell::{Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use basalt_bdev::BlockDevice;
 use basalt_desired::{DeletedVolume, DesiredNode, DesiredVolume, Problem, Tombstone};
@@ -40,7 +41,7 @@ pub(crate) struct Provisioned {
 #[derive(Default)]
 pub(crate) struct VolumeEntry {
     /// Desired state that is in effect. A job is pending while this differs from the current one.
-    pub(crate) applied: Option<DesiredVolume>,
+    pub(crate) applied: Option<Arc<DesiredVolume>>,
     /// True while the logical volume is exported: to hosts, or to peers if it is `replicated`.
     pub(crate) exported: bool,
     pub(crate) replicated: bool,
@@ -92,7 +93,7 @@ impl Volumes {
     }
 
     /// True if exactly this desired state is in effect.
-    pub(crate) fn is_applied(&self, wanted: &DesiredVolume) -> bool {
+    pub(crate) fn is_applied(&self, wanted: &Arc<DesiredVolume>) -> bool {
         self.entry(wanted.id).is_some_and(|entry| entry.applied.as_ref() == Some(wanted))
     }
 
@@ -105,14 +106,14 @@ impl Volumes {
     }
 
     /// Records the outcome of a volume's job. `None` stands for a volume that waits for a snapshot.
-    pub(crate) fn record(&self, wanted: &DesiredVolume, outcome: Option<&Provisioned>) {
+    pub(crate) fn record(&self, wanted: &Arc<DesiredVolume>, outcome: Option<&Provisioned>) {
         let mut entries = self.entries.borrow_mut();
         let entry = entries.entry(wanted.id).or_default();
         entry.replicated = wanted.replication.is_some();
         entry.exported = outcome.is_some() && (wanted.serve || entry.replicated);
         entry.size = outcome.map_or(0, |volume| volume.size);
         if outcome.is_none_or(|volume| volume.unapplied.is_none()) {
-            entry.applied = Some(wanted.clone());
+            entry.applied = Some(Arc::clone(wanted));
         }
     }
 

@@ -15,7 +15,10 @@ fn attached(revision: u8, size: u64) -> DesiredNode {
     let host =
         AttachedHost { nqn: format!("nqn.2026-01.example:{revision}"), id: [revision; 16], read_only: false };
     let attached = AttachedHosts { revision: Some(revision.into()), hosts: vec![host], ..Default::default() };
-    DesiredNode { volumes: vec![DesiredVolume { attached, ..wanted(1, size) }], ..desired(revision.into()) }
+    DesiredNode {
+        volumes: vec![DesiredVolume { attached, ..wanted(1, size) }].into(),
+        ..desired(revision.into())
+    }
 }
 
 #[test]

@@ -49,7 +49,8 @@ impl Rig {
     }
 
     async fn change(&self, change: impl FnOnce(&mut DesiredNode)) -> NodeReport {
-        let first = || DesiredNode { volumes: vec![wanted(1, 16 * MIB)], ..on_disks(1, None, &["/a", "/b"]) };
+        let first =
+            || DesiredNode { volumes: vec![wanted(1, 16 * MIB)].into(), ..on_disks(1, None, &["/a", "/b"]) };
         let mut desired = self.agent.desired().as_deref().cloned().unwrap_or_else(first);
         desired.revision.index += 1;
         desired.pools[0].id = desired.pools[0].id.or(self.agent.pool("pool").map(|pool| pool.id()));

@@ -38,7 +38,7 @@ fn slow() -> AgentConfig {
 }
 
 async fn apply(agent: &Agent, index: u64, volume: DesiredVolume) {
-    agent.apply(DesiredNode { volumes: vec![volume], ..desired(index) }).await.unwrap();
+    agent.apply(DesiredNode { volumes: vec![volume].into(), ..desired(index) }).await.unwrap();
 }
 
 /// Starts a node with one volume, and writes its first `mib` MiB.
@@ -101,7 +101,7 @@ fn a_node_with_many_volumes_reports_a_bad_block_promptly_during_io() {
         let node = Rc::<Node>::default();
         let disk = MeteredDevice::new(ram(64 * MIB), Arc::default());
         node.disks.borrow_mut().insert("/disk".into(), Ok(Arc::new(disk)));
-        let config = AgentConfig { rest_per_volume: Duration::from_secs(5), ..AgentConfig::default() };
+        let config = AgentConfig { sweep_step: 0, ..AgentConfig::default() };
         let agent = node.start_with(&handle, config).await;
         apply(&agent, 1, checked(DesiredVolume { thin: true, ..wanted(1, MIB) }, None)).await;
         integrity(&handle, &agent, |seen| seen.unverified == Some(0)).await;
@@ -110,8 +110,11 @@ fn a_node_with_many_volumes_reports_a_bad_block_promptly_during_io() {
         handle.sleep(Duration::from_secs(20)).await;
         rot_block(&handle, &node, &agent, 1, 8192).await;
         bytes.read(8192, 4096).await.unwrap_err();
-        // One sweep asks for a census, and the next one shows it.
-        for _ in 0..30 {
+        // One poll asks for a census, and the next one shows it.
+        for index in 2..32 {
+            // Other passes must not use up the visit that shows the census.
+            let state = DesiredNode::clone(&agent.desired().unwrap());
+            agent.apply(DesiredNode { revision: desired(index).revision, ..state }).await.unwrap();
             bytes.read(0, 4096).await.unwrap();
             handle.sleep(Duration::from_millis(100)).await;
         }
@@ -124,7 +127,10 @@ fn an_existing_volume_gains_checksums_once_there_is_room_and_is_scrubbed_on_sche
     run(2, |handle| async move {
         let (_node, agent) = filled(&handle, wanted(1, MIB), 1).await;
         let filler = wanted(2, agent.pool("pool").unwrap().free());
-        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB), filler], ..desired(2) }).await.unwrap();
+        agent
+            .apply(DesiredNode { volumes: vec![wanted(1, MIB), filler].into(), ..desired(2) })
+            .await
+            .unwrap();
         assert_eq!(settled(&handle, &agent).await.volumes[1].health, VolumeHealth::Online);
         let mut volume = checked(wanted(1, MIB), None);
         volume.policy.scrub_interval = Some(60);
@@ -137,7 +143,11 @@ fn an_existing_volume_gains_checksums_once_there_is_room_and_is_scrubbed_on_sche
         assert_eq!(seen.shortfall.unwrap().reason, Reason::PoolFull);
 
         agent
-            .apply(DesiredNode { volumes: vec![volume], tombstones: vec![tombstone(2, 1)], ..desired(4) })
+            .apply(DesiredNode {
+                volumes: vec![volume].into(),
+                tombstones: vec![tombstone(2, 1)],
+                ..desired(4)
+            })
             .await
             .unwrap();
         let seen = integrity(&handle, &agent, |seen| seen.unverified == Some(0)).await;
@@ -289,12 +299,12 @@ fn many_new_snapshots_share_the_checkpoints_of_their_scrub_records() {
         let node = Node::with_disk("/disk", 256 * MIB);
         let agent = node.start(&handle).await;
         let mut volumes = vec![checked(DesiredVolume { thin: true, ..wanted(1, MIB) }, None)];
-        agent.apply(DesiredNode { volumes: volumes.clone(), ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: volumes.clone().into(), ..desired(1) }).await.unwrap();
         settled(&handle, &agent).await;
         let pool = agent.pool("pool").unwrap();
         let before = pool.last_checkpoint();
         volumes.extend((2..122).map(|number| checked(snapshot(number, 1), None)));
-        agent.apply(DesiredNode { volumes, ..desired(2) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: volumes.into(), ..desired(2) }).await.unwrap();
         handle.sleep(Duration::from_secs(10)).await;
         for number in 2..122 {
             let Some(VolumeStatus::Ready(record, _)) = pool.volume(volume_id(number)) else {

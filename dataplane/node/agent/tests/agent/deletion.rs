@@ -19,7 +19,7 @@ pub(crate) fn only_a_matching_tombstone_deletes() {
         let node = Node::with_disk("/disk", 64 * MIB);
         let agent = node.start(&handle).await;
         let volumes = vec![DesiredVolume { generation: Generation(5), ..wanted(1, MIB) }];
-        agent.apply(DesiredNode { volumes: volumes.clone(), ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: volumes.clone().into(), ..desired(1) }).await.unwrap();
         settled(&handle, &agent).await;
         // Absence deletes nothing.
         agent.apply(desired(2)).await.unwrap();
@@ -84,24 +84,34 @@ fn a_deleted_volume_can_come_back_until_its_space_is_needed() {
         let agent = node.start(&handle).await;
         assert_eq!(settled(&handle, &agent).await.trash, [there]);
         // An order that is no later than the deletion changes nothing.
-        agent.apply(DesiredNode { volumes: vec![returning(1, 2, MIB)], ..wanted_pool(4) }).await.unwrap();
+        agent
+            .apply(DesiredNode { volumes: vec![returning(1, 2, MIB)].into(), ..wanted_pool(4) })
+            .await
+            .unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!(problem_of(&report.volumes[0].health).reason, Reason::VolumeConflict);
-        agent.apply(DesiredNode { volumes: vec![returning(1, 3, MIB)], ..wanted_pool(5) }).await.unwrap();
+        agent
+            .apply(DesiredNode { volumes: vec![returning(1, 3, MIB)].into(), ..wanted_pool(5) })
+            .await
+            .unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!((&report.volumes[0].health, report.pools[0].used), (&VolumeHealth::Online, MIB));
         let bytes = Bytes::open(&handle, &*node.device(volume_id(1)));
         assert_eq!(bytes.read(8192, 512).await.unwrap(), [9; 512]);
         // Another volume needs all that there is.
         let all = wanted(2, report.pools[0].capacity);
-        let wanted_all = DesiredNode { volumes: vec![all], trash: vec![trashed(1, 4)], ..wanted_pool(6) };
+        let wanted_all =
+            DesiredNode { volumes: vec![all].into(), trash: vec![trashed(1, 4)], ..wanted_pool(6) };
         agent.apply(wanted_all).await.unwrap();
         let report =
             eventually(&handle, &agent, |report| report.trash.iter().any(|trash| trash.purged)).await;
         assert_eq!((report.trash[0].id, report.trash[0].reclaimable), (volume_id(1), 0));
         let report = settled(&handle, &agent).await;
         assert_eq!((&report.volumes[0].health, report.pools[0].reclaimable), (&VolumeHealth::Online, 0));
-        agent.apply(DesiredNode { volumes: vec![returning(1, 5, MIB)], ..wanted_pool(7) }).await.unwrap();
+        agent
+            .apply(DesiredNode { volumes: vec![returning(1, 5, MIB)].into(), ..wanted_pool(7) })
+            .await
+            .unwrap();
         let report = settled(&handle, &agent).await;
         assert!(
             matches!(&report.volumes[0].health, VolumeHealth::Faulted(problem) if problem.reason == Reason::VolumeMissing)

@@ -47,7 +47,7 @@ fn what_fails_is_tried_again_and_says_why() {
         let node = Rc::new(Node::default());
         node.address_in_use.set(true);
         let agent = node.start(&handle).await;
-        agent.apply(DesiredNode { volumes: vec![wanted(1, 7 * MIB)], ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![wanted(1, 7 * MIB)].into(), ..desired(1) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!(report.pools[0].health, PoolHealth::Faulted);
         assert_eq!(report.pools[0].problem.as_ref().unwrap().reason, Reason::DiskMissing);
@@ -59,7 +59,7 @@ fn what_fails_is_tried_again_and_says_why() {
         let full = |report: &NodeReport| matches!(&report.volumes[0].health, VolumeHealth::Unavailable(p) if p.reason == Reason::PoolFull);
         let report = eventually(&handle, &agent, full).await;
         assert_eq!(report.pools[0].health, PoolHealth::Online);
-        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)], ..desired(2) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..desired(2) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!(problem_of(&report.volumes[0].health).reason, Reason::NoListener);
         node.address_in_use.set(false);
@@ -106,12 +106,12 @@ fn a_new_state_resets_the_back_off_only_of_entries_that_it_changes() {
             agent.report()
         };
         let (first, second) = (wanted(1, 40 * MIB), wanted(2, 40 * MIB));
-        apply(1, vec![first.clone()], vec![]).await;
-        apply(2, vec![first, second.clone()], vec![]).await;
-        apply(3, vec![second.clone()], vec![tombstone(1, 1)]).await;
-        let report = apply(4, vec![second], vec![]).await;
+        apply(1, vec![first.clone()].into(), vec![]).await;
+        apply(2, vec![first, second.clone()].into(), vec![]).await;
+        apply(3, vec![second.clone()].into(), vec![tombstone(1, 1)]).await;
+        let report = apply(4, vec![second].into(), vec![]).await;
         assert_eq!(problem_of(&report.volumes[0].health).reason, Reason::PoolFull);
-        let report = apply(5, vec![wanted(2, 41 * MIB)], vec![]).await;
+        let report = apply(5, vec![wanted(2, 41 * MIB)].into(), vec![]).await;
         assert_eq!(report.volumes[0].health, VolumeHealth::Online);
     });
 }
@@ -133,7 +133,7 @@ fn a_state_that_cannot_be_kept_is_told_and_not_acted_upon() {
         agent.apply(desired(1)).await.unwrap();
         assert_eq!(settled(&handle, &agent).await.problems, []);
         node.store_full.set(true);
-        let next = DesiredNode { volumes: vec![wanted(1, MIB)], ..desired(2) };
+        let next = DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..desired(2) };
         assert!(matches!(agent.apply(next.clone()).await, Err(Refused::NotKept(_))));
         let report = eventually(&handle, &agent, told).await;
         assert_eq!((report.revision.index, report.volumes.len()), (1, 0), "nothing is done for it");
@@ -154,11 +154,14 @@ fn malformed_states_are_refused() {
     run(11, |handle| async move {
         let node = Node::with_disk("/disk", 64 * MIB);
         let agent = node.start(&handle).await;
-        let twice = DesiredNode { volumes: vec![wanted(1, MIB), wanted(1, MIB)], ..desired(1) };
-        let both =
-            DesiredNode { volumes: vec![wanted(1, MIB)], tombstones: vec![tombstone(1, 1)], ..desired(1) };
+        let twice = DesiredNode { volumes: vec![wanted(1, MIB), wanted(1, MIB)].into(), ..desired(1) };
+        let both = DesiredNode {
+            volumes: vec![wanted(1, MIB)].into(),
+            tombstones: vec![tombstone(1, 1)],
+            ..desired(1)
+        };
         let serial = DesiredVolume { serial: "x".repeat(21), ..wanted(1, MIB) };
-        let serial = DesiredNode { volumes: vec![serial], ..desired(1) };
+        let serial = DesiredNode { volumes: vec![serial].into(), ..desired(1) };
         let mut pools = desired(1);
         pools.pools.push(pools.pools[0].clone());
         for malformed in [twice, both, serial, pools] {

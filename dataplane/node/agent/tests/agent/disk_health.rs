@@ -22,7 +22,7 @@ async fn on_a_faulty_disk(handle: &Handle) -> (Rc<Node>, Agent, Arc<Faults>, Byt
     let node = Rc::new(Node::default());
     node.disks.borrow_mut().insert("/disk".into(), Ok(Arc::new(faulty)));
     let agent = node.start(handle).await;
-    agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)], ..desired(1) }).await.unwrap();
+    agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..desired(1) }).await.unwrap();
     assert_eq!(settled(handle, &agent).await.volumes[0].health, VolumeHealth::Online);
     let bytes = Bytes::open(handle, &*node.device(volume_id(1)));
     (node, agent, faults, bytes)
@@ -88,7 +88,7 @@ fn a_disk_of_several_takes_only_the_volumes_with_it_that_have_data_there() {
         // The first one has room for eleven extents, and has more of them left for the thin volume.
         let thin = DesiredVolume { thin: true, ..wanted(3, 4 * MIB) };
         let volumes = vec![wanted(1, 4 * MIB), wanted(2, 10 * MIB), thin];
-        let desired = DesiredNode { volumes, ..on_disks(1, None, &["/disk", "/second"]) };
+        let desired = DesiredNode { volumes: volumes.into(), ..on_disks(1, None, &["/disk", "/second"]) };
         agent.apply(desired).await.unwrap();
         settled(&handle, &agent).await;
         let [own, other, thin] =
@@ -132,7 +132,7 @@ async fn on_a_disk(handle: &Handle) -> (Rc<Node>, Agent, Arc<dyn BlockDevice>) {
     let node = Node::with_disk("/disk", MIB);
     node.disks.borrow_mut().insert("/disk".into(), Ok(Arc::clone(&disk)));
     let agent = node.start(handle).await;
-    agent.apply(DesiredNode { volumes: vec![wanted(1, 8 * MIB)], ..desired(1) }).await.unwrap();
+    agent.apply(DesiredNode { volumes: vec![wanted(1, 8 * MIB)].into(), ..desired(1) }).await.unwrap();
     settled(handle, &agent).await;
     (node, agent, disk)
 }
@@ -229,7 +229,7 @@ fn a_pool_whose_disk_is_dead_is_closed_and_a_new_one_takes_its_place() {
         assert_eq!(holders(&node, "/disk"), 0);
         node.disks.borrow_mut().insert("/disk".into(), Ok(ram(64 * MIB)));
         let again = DesiredVolume { pool: "pool".into(), ..wanted(2, MIB) };
-        agent.apply(DesiredNode { volumes: vec![again], ..desired(4) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![again].into(), ..desired(4) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!(
             (report.pools[0].health, &report.volumes[0].health),

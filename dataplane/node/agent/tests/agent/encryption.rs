@@ -20,7 +20,10 @@ fn state(index: u64, key: Option<(u8, u32)>) -> DesiredNode {
         version,
         wrap: "w".into(),
     };
-    DesiredNode { volumes: vec![DesiredVolume { key: key.map(wrapped), ..wanted(1, MIB) }], ..desired(index) }
+    DesiredNode {
+        volumes: vec![DesiredVolume { key: key.map(wrapped), ..wanted(1, MIB) }].into(),
+        ..desired(index)
+    }
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn import(number: u8, size: u64, base: Option<u8>) -> DesiredVolume {
 async fn start(handle: &Handle, volumes: Vec<DesiredVolume>) -> (Rc<Node>, Agent) {
     let node = Node::with_disk("/disk", 64 * MIB);
     let agent = node.start(handle).await;
-    agent.apply(DesiredNode { volumes, ..desired(1) }).await.unwrap();
+    agent.apply(DesiredNode { volumes: volumes.into(), ..desired(1) }).await.unwrap();
     settled(handle, &agent).await;
     (node, agent)
 }
@@ -111,7 +111,7 @@ fn successive_calls_share_a_channel() {
         let disk = Arc::new(Counted(ram(64 * MIB), AtomicUsize::new(0)));
         node.disks.borrow_mut().insert("/disk".into(), Ok(Arc::clone(&disk) as Arc<dyn BlockDevice>));
         let agent = node.start(&handle).await;
-        agent.apply(DesiredNode { volumes: vec![import(1, MIB, None)], ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![import(1, MIB, None)].into(), ..desired(1) }).await.unwrap();
         settled(&handle, &agent).await;
         let writer = writer_of(&agent, 1, false).await;
         writer.write(0, vec![7; 4096]).await.unwrap();
@@ -186,7 +186,7 @@ fn a_small_write_of_a_host_is_one_changed_chunk() {
                 bytes.write(CHUNK + u64::from(number) * 4096, &[number; 512]).await.unwrap();
                 volumes.push(snapshot(number, 1));
                 agent
-                    .apply(DesiredNode { volumes: volumes.clone(), ..desired(number.into()) })
+                    .apply(DesiredNode { volumes: volumes.clone().into(), ..desired(number.into()) })
                     .await
                     .unwrap();
                 settled(&handle, &agent).await;
@@ -283,7 +283,7 @@ fn a_lost_import_is_reported_and_never_refilled() {
     run(6, |handle| async move {
         let lost = DesiredVolume { provision: Provision::Expect, ..import(1, MIB, None) };
         let (_node, agent) = start(&handle, Vec::new()).await;
-        agent.apply(DesiredNode { volumes: vec![lost], ..desired(2) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![lost].into(), ..desired(2) }).await.unwrap();
         assert_eq!(problem_of(&health_of(&settled(&handle, &agent).await, 1)).reason, Reason::VolumeMissing);
         assert!(agent.snapshot_access().import(volume_id(1), "backup", false).await.is_err());
     });
@@ -337,16 +337,16 @@ fn a_thick_volume_takes_the_place_of_its_import_if_the_pool_cannot_hold_both() {
         let state = |revision, volumes| DesiredNode { volumes, ..desired(revision) };
         // The import stays if the volume does not fit even once, or if it serves somebody else.
         for kept in [
-            state(2, vec![sealed.clone(), thick(70)]),
-            state(3, vec![sealed.clone(), thick(40), import(3, 40 * MIB, Some(1))]),
-            state(4, vec![owned("client", "volume-2"), thick(40)]),
-            state(5, vec![owned("basalt-backups", "other"), thick(40)]),
+            state(2, vec![sealed.clone(), thick(70)].into()),
+            state(3, vec![sealed.clone(), thick(40), import(3, 40 * MIB, Some(1))].into()),
+            state(4, vec![owned("client", "volume-2"), thick(40)].into()),
+            state(5, vec![owned("basalt-backups", "other"), thick(40)].into()),
         ] {
             agent.apply(kept).await.unwrap();
             assert_ne!(health_of(&settled(&handle, &agent).await, 2), VolumeHealth::Online);
             assert!(agent.pool("pool").unwrap().volume(volume_id(1)).is_some());
         }
-        agent.apply(state(6, vec![sealed, thick(40)])).await.unwrap();
+        agent.apply(state(6, vec![sealed, thick(40)].into())).await.unwrap();
         for _ in 0..2 {
             eventually(&handle, &agent, |report| health_of(report, 2) == VolumeHealth::Online).await;
             let pool = agent.pool("pool").unwrap();
@@ -357,7 +357,7 @@ fn a_thick_volume_takes_the_place_of_its_import_if_the_pool_cannot_hold_both() {
             agent = node.start(&handle).await;
         }
         agent
-            .apply(DesiredNode { tombstones: vec![tombstone(1, 9)], ..state(7, vec![thick(40)]) })
+            .apply(DesiredNode { tombstones: vec![tombstone(1, 9)], ..state(7, vec![thick(40)].into()) })
             .await
             .unwrap();
         assert_eq!(settled(&handle, &agent).await.problems, []);

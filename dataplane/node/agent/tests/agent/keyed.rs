@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use basalt_agent::{AgentConfig, AttachedHost, DesiredNode, DesiredVolume, VolumeHealth};
 use basalt_desired::ReplicaRole;
+use basalt_ids::VolumeId;
 
 use crate::cluster::replication;
 use crate::node::{Node, desired, settled, tombstone, wanted};
@@ -14,17 +15,24 @@ fn thin(number: u8) -> DesiredVolume {
     DesiredVolume { thin: true, ..wanted(number, MIB) }
 }
 
-/// Settings with which a node of any size sweeps as rarely as a large one while it is idle.
+/// Volume with a number above those of [`thin`].
+fn other(number: u16) -> DesiredVolume {
+    let uuid = (u128::MAX - u128::from(number)).to_be_bytes();
+    let nqn = format!("nqn.2026-01.storage.basalt:other:{number}");
+    DesiredVolume { id: VolumeId::from_bytes(uuid), uuid, nguid: uuid, nqn, ..thin(0) }
+}
+
+/// Settings with which a node of two volumes sweeps as a large one does.
 fn large() -> AgentConfig {
-    AgentConfig { rest_per_volume: Duration::from_secs(5), ..AgentConfig::default() }
+    AgentConfig { sweep_step: 1, ..AgentConfig::default() }
 }
 
 /// Visits for a create, an attach, a snapshot and a delete.
-fn visits_beside(others: u8) -> Vec<u32> {
+fn visits_beside(others: u16) -> Vec<u32> {
     run(1, move |handle| async move {
-        let node = Node::with_disk("/disk", 256 * MIB);
+        let node = Node::with_disk("/disk", 4096 * MIB);
         let agent = node.start_with(&handle, large()).await;
-        let mut state = DesiredNode { volumes: (10..10 + others).map(thin).collect(), ..desired(1) };
+        let mut state = DesiredNode { volumes: (0..others).map(other).collect(), ..desired(1) };
         agent.apply(state.clone()).await.unwrap();
         settled(&handle, &agent).await;
         let operations: [fn(&mut DesiredNode); 4] = [
@@ -42,8 +50,8 @@ fn visits_beside(others: u8) -> Vec<u32> {
         ];
         let mut visits = Vec::new();
         for operation in operations {
-            // The operation begins right after the sweep that finds nothing new, so no sweep is counted.
-            handle.sleep(Duration::from_secs(30)).await;
+            // The operation begins right after a step of the sweep, so none is counted.
+            handle.sleep(Duration::from_secs(3)).await;
             node.visits.set(0);
             while node.visits.get() == 0 {
                 handle.sleep(Duration::from_millis(10)).await;
@@ -54,7 +62,7 @@ fn visits_beside(others: u8) -> Vec<u32> {
             agent.apply(state.clone()).await.unwrap();
             let report = settled(&handle, &agent).await;
             visits.push(node.visits.get());
-            assert!(report.volumes.iter().map(|it| it.id).eq(state.volumes.iter().map(|it| it.id)));
+            assert_eq!(report.volumes.len(), state.volumes.len());
             assert!(report.volumes.iter().all(|it| it.health == VolumeHealth::Online), "{report:?}");
             assert_eq!(report.deleted.len(), state.tombstones.len());
         }
@@ -64,7 +72,7 @@ fn visits_beside(others: u8) -> Vec<u32> {
 
 #[test]
 fn an_operation_visits_only_its_own_entry() {
-    let (few, many) = (visits_beside(10), visits_beside(100));
+    let (few, many) = (visits_beside(10), visits_beside(2000));
     assert_eq!(few, many);
     assert!(few.iter().all(|visits| *visits < 10), "{few:?}");
 }
@@ -76,7 +84,7 @@ fn a_new_desired_state_starts_no_job_for_a_snapshot_that_awaits_its_commit() {
         let agent = node.start_with(&handle, large()).await;
         let replication = Some(replication(&[ReplicaRole::OutOfSync; 3]));
         let uncommitted = DesiredVolume { replication, ..snapshot(2, 1) };
-        let state = |index| DesiredNode { volumes: vec![uncommitted.clone()], ..desired(index) };
+        let state = |index| DesiredNode { volumes: vec![uncommitted.clone()].into(), ..desired(index) };
         for index in 1..=3 {
             node.reports.take();
             agent.apply(state(index)).await.unwrap();
@@ -92,12 +100,12 @@ fn a_stream_of_changes_does_not_put_off_the_sweep() {
     run(2, |handle| async move {
         let node = Node::with_disk("/disk", 64 * MIB);
         let agent = node.start_with(&handle, large()).await;
-        let state = |index| DesiredNode { volumes: vec![thin(1)], ..desired(index) };
+        let state = |index| DesiredNode { volumes: vec![thin(1), thin(2)].into(), ..desired(index) };
         agent.apply(state(1)).await.unwrap();
         settled(&handle, &agent).await;
         handle.sleep(Duration::from_secs(10)).await;
         node.refused.borrow_mut().insert(volume_id(1), "stranger".to_owned());
-        for index in 2..14 {
+        for index in 2..24 {
             agent.apply(state(index)).await.unwrap();
             handle.sleep(Duration::from_millis(100)).await;
         }
@@ -106,11 +114,11 @@ fn a_stream_of_changes_does_not_put_off_the_sweep() {
 }
 
 #[test]
-fn a_quiet_node_visits_its_snapshots_rarely_and_still_reports_a_refused_host() {
+fn the_sweep_visits_a_fixed_number_of_entries_and_snapshots_do_not_delay_its_volumes() {
     run(3, |handle| async move {
         let node = Node::with_disk("/disk", 256 * MIB);
         let agent = node.start_with(&handle, large()).await;
-        let mut state = DesiredNode { volumes: vec![thin(1)], ..desired(1) };
+        let mut state = DesiredNode { volumes: vec![thin(1)].into(), ..desired(1) };
         agent.apply(state.clone()).await.unwrap();
         settled(&handle, &agent).await;
         state.volumes.extend((2..22).map(|number| snapshot(number, 1)));
@@ -120,10 +128,10 @@ fn a_quiet_node_visits_its_snapshots_rarely_and_still_reports_a_refused_host() {
         handle.sleep(Duration::from_secs(120)).await;
         node.visits.set(0);
         handle.sleep(Duration::from_secs(60)).await;
-        // Two or three sweeps visit 21 entries each, and ten passes visit the volume.
-        assert!((21..100).contains(&node.visits.get()), "{} visits", node.visits.get());
+        // Each second has one step, which visits the volume and one of the 20 snapshots.
+        assert!((118..=122).contains(&node.visits.get()), "{} visits", node.visits.get());
         node.refused.borrow_mut().insert(volume_id(1), "stranger".to_owned());
-        handle.sleep(Duration::from_millis(6100)).await;
+        handle.sleep(Duration::from_millis(1100)).await;
         assert_eq!(agent.report().volumes[0].refused_host.as_deref(), Some("stranger"));
     });
 }

@@ -125,7 +125,7 @@ fn policy(layered: bool) -> VolumePolicy {
 fn state(revision: u64, policy: VolumePolicy) -> DesiredNode {
     let attached = AttachedHosts { revision: Some(revision), ..Default::default() };
     let volumes = vec![DesiredVolume { policy, attached, ..wanted(1, MIB) }, wanted(2, MIB)];
-    DesiredNode { volumes, ..desired(revision) }
+    DesiredNode { volumes: volumes.into(), ..desired(revision) }
 }
 
 /// Meters a node's volumes, and returns a function that counts the writes at a place.

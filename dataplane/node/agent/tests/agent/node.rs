@@ -217,8 +217,8 @@ impl StateStore for Port {
 }
 
 impl Reporter for Port {
-    fn report(&self, report: &NodeReport) {
-        self.0.reports.borrow_mut().push(report.clone());
+    fn report(&self, report: &basalt_agent::KeyedReport) {
+        self.0.reports.borrow_mut().push(report.whole());
     }
 }
 
@@ -287,7 +287,7 @@ pub(crate) fn desired(index: u64) -> DesiredNode {
             newer: None,
             refuses_renewal: false,
         }],
-        volumes: Vec::new(),
+        volumes: Default::default(),
         tombstones: Vec::new(),
         trash: Vec::new(),
         reservations: None,
@@ -379,7 +379,7 @@ pub(crate) fn problem_of(health: &VolumeHealth) -> &Problem {
 pub(crate) async fn with_one_volume(handle: &Handle) -> (Rc<Node>, Agent, Option<PoolId>) {
     let node = Node::with_disk("/disk", 64 * MIB);
     let agent = node.start(handle).await;
-    agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)], ..desired(1) }).await.unwrap();
+    agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..desired(1) }).await.unwrap();
     let id = settled(handle, &agent).await.pools[0].id;
     (node, agent, id)
 }
@@ -396,7 +396,7 @@ pub(crate) fn on_disks(index: u64, id: Option<PoolId>, paths: &[&str]) -> Desire
 /// Desired state of `on_disks`, with a volume that was there once.
 pub(crate) fn with_volume(index: u64, id: Option<PoolId>, paths: &[&str]) -> DesiredNode {
     let known = DesiredVolume { provision: Provision::Expect, ..wanted(1, MIB) };
-    DesiredNode { volumes: vec![known], ..on_disks(index, id, paths) }
+    DesiredNode { volumes: vec![known].into(), ..on_disks(index, id, paths) }
 }
 
 pub(crate) fn pool_reason(report: &NodeReport) -> Option<Reason> {

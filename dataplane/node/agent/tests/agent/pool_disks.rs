@@ -26,7 +26,7 @@ pub(crate) fn lost_data_is_reported_and_never_replaced_by_nothing() {
         *node.kept.borrow_mut() = None;
         let agent = node.start(&handle).await;
         let known = DesiredVolume { provision: Provision::Expect, ..wanted(1, MIB) };
-        let mut state = DesiredNode { volumes: vec![known], ..desired(2) };
+        let mut state = DesiredNode { volumes: vec![known].into(), ..desired(2) };
         state.pools[0].id = id;
         agent.apply(state.clone()).await.unwrap();
         let report = settled(&handle, &agent).await;
@@ -57,7 +57,7 @@ fn a_missing_disk_is_not_lost_data() {
         let disk = node.disks.borrow_mut().remove("/disk").unwrap();
         let agent = node.start(&handle).await;
         let known = DesiredVolume { provision: Provision::Expect, ..wanted(1, MIB) };
-        let mut state = DesiredNode { volumes: vec![known], ..desired(2) };
+        let mut state = DesiredNode { volumes: vec![known].into(), ..desired(2) };
         state.pools[0].id = id;
         agent.apply(state).await.unwrap();
         let report = settled(&handle, &agent).await;
@@ -74,7 +74,7 @@ fn a_disk_that_a_pool_runs_on_is_told_also_when_another_one_is_named() {
         let node = Node::with_disk("/disk", 64 * MIB);
         node.disks.borrow_mut().insert("/other".into(), Ok(ram(64 * MIB)));
         let agent = node.start(&handle).await;
-        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)], ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..desired(1) }).await.unwrap();
         let id = settled(&handle, &agent).await.pools[0].id;
         agent.apply(with_volume(2, id, &["/other"])).await.unwrap();
         let report = settled(&handle, &agent).await;
@@ -300,7 +300,7 @@ fn a_copy_of_a_disk_that_the_pool_runs_on_is_told_from_one_that_came_back() {
     run(43, |handle| async move {
         let node = Node::with_disk("/disk", 64 * MIB);
         let agent = node.start(&handle).await;
-        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)], ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..desired(1) }).await.unwrap();
         let before = settled(&handle, &agent).await;
         let copy = ram(64 * MIB);
         let disk = node.disks.borrow()["/disk"].clone().unwrap();

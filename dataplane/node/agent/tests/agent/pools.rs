@@ -39,12 +39,15 @@ fn a_pool_that_is_not_wanted_any_more_is_closed_and_its_disk_is_free() {
         assert_eq!(bytes.read(0, 4096).await.unwrap(), vec![9; 4096]);
         drop(bytes);
         let known = DesiredVolume { serve: false, generation: Generation(2), ..wanted(1, MIB) };
-        agent.apply(DesiredNode { volumes: vec![known], ..on_disks(3, id, &["/disk"]) }).await.unwrap();
+        agent
+            .apply(DesiredNode { volumes: vec![known].into(), ..on_disks(3, id, &["/disk"]) })
+            .await
+            .unwrap();
         settled(&handle, &agent).await;
 
         // Nor is a pool closed of one of whose volumes something is known, served or not.
         let aside = DesiredVolume { serve: false, generation: Generation(2), ..wanted(1, MIB) };
-        agent.apply(DesiredNode { volumes: vec![aside], ..renamed(4) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![aside].into(), ..renamed(4) }).await.unwrap();
         settled(&handle, &agent).await;
         assert_eq!((agent.pool_counts().len(), node.exports.borrow().len()), (1, 0));
 
@@ -60,7 +63,10 @@ fn a_pool_that_is_not_wanted_any_more_is_closed_and_its_disk_is_free() {
         // It is as it was.
         let known =
             DesiredVolume { provision: Provision::Expect, generation: Generation(3), ..wanted(1, MIB) };
-        agent.apply(DesiredNode { volumes: vec![known], ..on_disks(6, id, &["/disk"]) }).await.unwrap();
+        agent
+            .apply(DesiredNode { volumes: vec![known].into(), ..on_disks(6, id, &["/disk"]) })
+            .await
+            .unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!((&report.volumes[0].health, pool_reason(&report)), (&VolumeHealth::Online, None));
         let bytes = Bytes::open(&handle, &*node.device(volume_id(1)));
@@ -74,7 +80,7 @@ fn another_pool_of_the_same_name_takes_the_place_of_one_that_was_taken_out() {
         let node = Node::with_disk("/disk", 64 * MIB);
         node.disks.borrow_mut().insert("/other".into(), Ok(ram(32 * MIB)));
         let agent = node.start(&handle).await;
-        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)], ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..desired(1) }).await.unwrap();
         let id = settled(&handle, &agent).await.pools[0].id;
         agent
             .apply(DesiredNode { tombstones: vec![tombstone(1, 1)], ..on_disks(2, id, &["/disk"]) })
@@ -201,7 +207,7 @@ fn a_pool_is_made_with_the_extents_that_are_asked_for() {
         );
         wanted.pools[0].extent_bytes = 64 << 10;
         wanted.revision.index += 1;
-        wanted.volumes = vec![DesiredVolume { thin: true, ..self::wanted(1, 8 * MIB) }];
+        wanted.volumes = vec![DesiredVolume { thin: true, ..self::wanted(1, 8 * MIB) }].into();
         agent.apply(wanted).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!((report.pools[0].health, pool_reason(&report)), (PoolHealth::Online, None));
@@ -245,14 +251,14 @@ fn a_pool_whose_disk_was_full_goes_on_by_itself() {
         let node = Rc::new(Node::default());
         node.disks.borrow_mut().insert("/disk".into(), Ok(Arc::new(faulty)));
         let agent = node.start(&handle).await;
-        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)], ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..desired(1) }).await.unwrap();
         settled(&handle, &agent).await;
         faults.inject(Fault {
             range: Lba(0)..Lba(5 * MIB / 512),
             ..Fault::always(OperationKind::Write, IoError::CapacityExceeded)
         });
         let both = vec![wanted(1, MIB), wanted(2, MIB)];
-        agent.apply(DesiredNode { volumes: both, ..desired(2) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: both.into(), ..desired(2) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!(report.pools[0].health, PoolHealth::ReadOnly);
         assert_eq!(report.volumes[0].health, VolumeHealth::Online);
@@ -273,7 +279,7 @@ fn a_pool_on_a_full_file_system_says_so_until_there_is_room() {
         let node = Node::with_disk("/disk", 64 * MIB);
         node.disks_full.set(true);
         let agent = node.start(&handle).await;
-        agent.apply(DesiredNode { volumes: vec![wanted(1, 8 * MIB)], ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![wanted(1, 8 * MIB)].into(), ..desired(1) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         let problem = report.pools[0].problem.clone().unwrap();
         assert_eq!((report.pools[0].health, problem.reason), (PoolHealth::Online, Reason::FileSystemFull));
@@ -330,10 +336,10 @@ fn only_an_unused_pool_shares_its_checksum_memory_with_a_later_one() {
             let config =
                 AgentConfig { checksum_memory: 1000, checksum_budget: 32_000, ..AgentConfig::default() };
             let agent = node.start_with(&handle, config).await;
-            agent.apply(DesiredNode { volumes: volumes.clone(), ..desired(1) }).await.unwrap();
+            agent.apply(DesiredNode { volumes: volumes.clone().into(), ..desired(1) }).await.unwrap();
             let id = settled(&handle, &agent).await.pools[0].id;
 
-            let mut both = DesiredNode { volumes, ..on_disks(2, id, &["/disk"]) };
+            let mut both = DesiredNode { volumes: volumes.into(), ..on_disks(2, id, &["/disk"]) };
             both.pools.extend(on_disks(2, None, &["/second"]).pools);
             both.pools[1].name = "second".into();
             agent.apply(both).await.unwrap();

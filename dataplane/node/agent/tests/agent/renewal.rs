@@ -35,7 +35,8 @@ fn a_pool_is_created_anew_on_a_blank_disk_and_its_surviving_one() {
             let node = Node::with_disk("/a", 64 * MIB);
             node.disks.borrow_mut().extend(["/b", "/new"].map(|path| (path.into(), Ok(ram(64 * MIB)))));
             let mut agent = node.start(&handle).await;
-            let first = DesiredNode { volumes: vec![wanted(1, MIB)], ..on_disks(1, None, &["/a", "/b"]) };
+            let first =
+                DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..on_disks(1, None, &["/a", "/b"]) };
             agent.apply(first).await.unwrap();
             let id = settled(&handle, &agent).await.pools[0].id;
             if restarts {
@@ -69,7 +70,7 @@ fn the_old_disk_under_a_new_path_is_not_blank_and_another_pool_is_not_wiped() {
     run(32, |handle| async move {
         let node = Node::with_disk("/disk", 64 * MIB);
         let agent = node.start(&handle).await;
-        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)], ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..desired(1) }).await.unwrap();
         let id = settled(&handle, &agent).await.pools[0].id;
         agent.stop();
         let disk = node.disks.borrow_mut().remove("/disk").unwrap();
@@ -95,7 +96,7 @@ async fn with_two_volumes(handle: &Handle) -> (Rc<Node>, Agent, PoolId) {
     node.disks.borrow_mut().extend(["/b", "/new"].map(|path| (path.into(), Ok(ram(16 * MIB)))));
     let agent = node.start(handle).await;
     let volumes = vec![wanted(1, MIB), wanted(2, MIB)];
-    agent.apply(DesiredNode { volumes, ..on_disks(1, None, &["/a", "/b"]) }).await.unwrap();
+    agent.apply(DesiredNode { volumes: volumes.into(), ..on_disks(1, None, &["/a", "/b"]) }).await.unwrap();
     let id = settled(handle, &agent).await.pools[0].id.unwrap();
     (node, agent, id)
 }

@@ -45,7 +45,7 @@ impl Rig {
     async fn order(&self, index: u64, driver: DiskDriver) -> NodeReport {
         let id = self.agent.pool("pool").map(|pool| pool.id());
         let mut desired =
-            DesiredNode { volumes: vec![wanted(1, 16 * MIB)], ..on_disks(index, id, &["/a", "/b"]) };
+            DesiredNode { volumes: vec![wanted(1, 16 * MIB)].into(), ..on_disks(index, id, &["/a", "/b"]) };
         desired.pools[0].driver = driver;
         self.agent.apply(desired).await.unwrap();
         settled(&self.handle, &self.agent).await

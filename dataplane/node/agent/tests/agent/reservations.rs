@@ -21,7 +21,7 @@ type Answer = Arc<Mutex<Option<Result<(), ReservationError>>>>;
 /// A control plane that keeps this of volume 7.
 fn keeping(index: u64, kept: Option<Reservation>) -> DesiredNode {
     let reservations = Some(kept.into_iter().map(|kept| (volume_id(7), kept)).collect());
-    DesiredNode { volumes: vec![wanted(7, MIB)], reservations, ..desired(index) }
+    DesiredNode { volumes: vec![wanted(7, MIB)].into(), reservations, ..desired(index) }
 }
 
 impl Node {

@@ -24,7 +24,7 @@ fn base(number: u8, of: u8) -> DesiredVolume {
 }
 
 async fn apply(handle: &Handle, agent: &Agent, index: u64, volumes: &[DesiredVolume]) -> NodeReport {
-    let state = DesiredNode { volumes: volumes.to_vec(), ..desired(index) };
+    let state = DesiredNode { volumes: volumes.to_vec().into(), ..desired(index) };
     agent.apply(state).await.unwrap();
     settled(handle, agent).await
 }
@@ -57,7 +57,8 @@ fn a_small_write_takes_a_chunk_whatever_an_old_stored_state_says() {
     run(1, |handle| async move {
         let node = Node::with_disk("/disk", 32 * MIB);
         let agent = node.start(&handle).await;
-        let state = DesiredNode { volumes: vec![thin(1, 8 * MIB)], allocate_by_chunk: false, ..desired(1) };
+        let state =
+            DesiredNode { volumes: vec![thin(1, 8 * MIB)].into(), allocate_by_chunk: false, ..desired(1) };
         agent.apply(state).await.unwrap();
         settled(&handle, &agent).await;
         Bytes::open(&handle, &*node.device(volume_id(1))).write(0, &[1; 4096]).await.unwrap();
@@ -86,7 +87,7 @@ fn a_base_gives_way_to_a_host_and_is_never_taken_again() {
         assert!(next.changes(Some(volume_id(2)), 0, 1).await.unwrap().changes.is_empty());
         assert!(is_marked(&agent, 2) && !is_marked(&agent, 3));
         let state = DesiredNode { tombstones: vec![tombstone(3, 1)], ..desired(4) };
-        agent.apply(DesiredNode { volumes: vec![volume.clone(), base(2, 1)], ..state }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![volume.clone(), base(2, 1)].into(), ..state }).await.unwrap();
         settled(&handle, &agent).await;
 
         fill(&handle, &node, 16, 2).await;
@@ -103,7 +104,8 @@ fn a_base_gives_way_to_a_host_and_is_never_taken_again() {
         let report = settled(&handle, &agent).await;
         assert_eq!(problem_of(&health_of(&report, 2)).reason, Reason::Expended);
         assert!(agent.pool("pool").unwrap().volume(volume_id(2)).is_none());
-        let state = DesiredNode { volumes: vec![volume], tombstones: vec![tombstone(2, 1)], ..desired(6) };
+        let state =
+            DesiredNode { volumes: vec![volume].into(), tombstones: vec![tombstone(2, 1)], ..desired(6) };
         agent.apply(state).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!((report.deleted.len(), report.problems), (1, Vec::new()));
@@ -148,7 +150,7 @@ fn the_charge_of_a_deleted_volume_passes_to_its_snapshot_at_once() {
         apply(&handle, &agent, 2, &[volume, snapshot(2, 1)]).await;
         eventually(&handle, &agent, |report| report.space.len() == 2).await;
         let state = DesiredNode { tombstones: vec![tombstone(1, 1)], ..desired(3) };
-        agent.apply(DesiredNode { volumes: vec![snapshot(2, 1)], ..state }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![snapshot(2, 1)].into(), ..state }).await.unwrap();
         assert_eq!(settled(&handle, &agent).await.space[&volume_id(2)].charged, MIB);
         handle.sleep(Duration::from_secs(3)).await;
         assert_eq!(agent.pool_counts()[0].space[0].space.exclusive, MIB);
@@ -193,7 +195,7 @@ fn a_snapshot_whose_reservation_does_not_fit_waits_for_room() {
         assert_eq!(problem_of(&health_of(&report, 2)).reason, Reason::PoolFull);
         assert_eq!(health_of(&report, 1), VolumeHealth::Online);
         let state = DesiredNode { tombstones: vec![tombstone(3, 1)], ..desired(3) };
-        agent.apply(DesiredNode { volumes: vec![volume, snapshot(2, 1)], ..state }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![volume, snapshot(2, 1)].into(), ..state }).await.unwrap();
         let reserved = |report: &NodeReport| report.space.get(&volume_id(1)).map(|space| space.reserved);
         let report = eventually(&handle, &agent, |report| reserved(report) >= Some(10 * MIB)).await;
         assert_eq!((health_of(&report, 2), &report.pools[0].problem), (VolumeHealth::Online, &None));

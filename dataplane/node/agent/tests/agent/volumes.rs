@@ -24,7 +24,7 @@ fn a_volume_comes_to_be_and_comes_back_without_a_control_plane() {
     run(1, |handle| async move {
         let node = Node::with_disk("/disk", 64 * MIB);
         let agent = node.start(&handle).await;
-        agent.apply(DesiredNode { volumes: vec![wanted(1, 4 * MIB)], ..desired(7) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![wanted(1, 4 * MIB)].into(), ..desired(7) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!(report.revision, Revision { incarnation: 1, index: 7 });
         assert_eq!(report.pools[0].health, PoolHealth::Online);
@@ -55,7 +55,10 @@ fn a_thin_volume_takes_what_is_written_and_says_how_much() {
         let node = Node::with_disk("/disk", 64 * MIB);
         let agent = node.start(&handle).await;
         let thin = DesiredVolume { thin: true, ..wanted(1, 1024 * MIB) };
-        agent.apply(DesiredNode { volumes: vec![thin, wanted(2, 4 * MIB)], ..desired(1) }).await.unwrap();
+        agent
+            .apply(DesiredNode { volumes: vec![thin, wanted(2, 4 * MIB)].into(), ..desired(1) })
+            .await
+            .unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!((report.pools[0].used, report.volumes[0].allocated), (4 * MIB, 0));
         assert_eq!((report.volumes[0].size, report.volumes[1].allocated), (1024 * MIB, 4 * MIB));
@@ -80,12 +83,12 @@ fn a_volume_grows_while_it_is_served_and_is_served_while_it_cannot() {
         let agent = node.start(&handle).await;
         let sized =
             |generation, size| DesiredVolume { generation: Generation(generation), ..wanted(1, size) };
-        agent.apply(DesiredNode { volumes: vec![sized(1, 4 * MIB)], ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![sized(1, 4 * MIB)].into(), ..desired(1) }).await.unwrap();
         settled(&handle, &agent).await;
         let device = node.device(volume_id(1));
         let bytes = Bytes::open(&handle, &*device);
         bytes.write(0, &[7; 4096]).await.unwrap();
-        agent.apply(DesiredNode { volumes: vec![sized(2, 8 * MIB)], ..desired(2) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![sized(2, 8 * MIB)].into(), ..desired(2) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         let volume = &report.volumes[0];
         assert_eq!((volume.size, volume.generation, &volume.shortfall), (8 * MIB, Generation(2), &None));
@@ -93,7 +96,7 @@ fn a_volume_grows_while_it_is_served_and_is_served_while_it_cannot() {
         assert_eq!(device.info().bytes(), 8 * MIB);
         bytes.write(8 * MIB - 4096, &[8; 4096]).await.unwrap();
 
-        agent.apply(DesiredNode { volumes: vec![sized(3, 100 * MIB)], ..desired(3) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![sized(3, 100 * MIB)].into(), ..desired(3) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         let volume = &report.volumes[0];
         assert_eq!(
@@ -107,10 +110,10 @@ fn a_volume_grows_while_it_is_served_and_is_served_while_it_cannot() {
         let agent = node.start(&handle).await;
         let report = settled(&handle, &agent).await;
         assert_eq!((&report.volumes[0].health, report.volumes[0].size), (&VolumeHealth::Online, 8 * MIB));
-        agent.apply(DesiredNode { volumes: vec![sized(4, 40 * MIB)], ..desired(4) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![sized(4, 40 * MIB)].into(), ..desired(4) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!((report.volumes[0].size, &report.volumes[0].shortfall), (40 * MIB, &None));
-        agent.apply(DesiredNode { volumes: vec![sized(5, MIB)], ..desired(5) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![sized(5, MIB)].into(), ..desired(5) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         let volume = &report.volumes[0];
         assert_eq!((&volume.health, volume.size), (&VolumeHealth::Online, 40 * MIB));
@@ -129,7 +132,7 @@ fn hosts_write_to_a_volume_only_while_they_may() {
                 policy: basalt_desired::VolumePolicy { read_only, ..Default::default() },
                 ..wanted(1, 4 * MIB)
             };
-            DesiredNode { volumes: vec![volume], ..desired(generation) }
+            DesiredNode { volumes: vec![volume].into(), ..desired(generation) }
         };
         agent.apply(orders(1, true)).await.unwrap();
         settled(&handle, &agent).await;
@@ -176,9 +179,9 @@ fn what_people_call_a_volume_stands_on_the_disks() {
         let node = Node::with_disk("/disk", 64 * MIB);
         let agent = node.start(&handle).await;
         let volumes = vec![DesiredVolume { thin: true, ..wanted(1, 4 * MIB) }, snapshot(2, 1)];
-        agent.apply(DesiredNode { volumes: volumes[..1].to_vec(), ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: volumes[..1].to_vec().into(), ..desired(1) }).await.unwrap();
         settled(&handle, &agent).await;
-        agent.apply(DesiredNode { volumes: volumes.clone(), ..desired(2) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: volumes.clone().into(), ..desired(2) }).await.unwrap();
         settled(&handle, &agent).await;
         let names = async || {
             let device = node.disks.borrow()["/disk"].clone().unwrap();
@@ -194,18 +197,21 @@ fn what_people_call_a_volume_stands_on_the_disks() {
             volume
         };
         let volumes: Vec<_> = volumes.into_iter().zip(["postgres", "monday"]).map(renamed).collect();
-        agent.apply(DesiredNode { volumes: volumes.clone(), ..desired(3) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: volumes.clone().into(), ..desired(3) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert!(report.volumes.iter().all(|volume| volume.health == VolumeHealth::Online), "{report:?}");
         assert_eq!(names().await, ["postgres", "monday"]);
         // One that no record can hold is told of, and the volume served on.
         let long = renamed((volumes[0].clone(), &"n".repeat(254)));
-        agent.apply(DesiredNode { volumes: vec![long, volumes[1].clone()], ..desired(4) }).await.unwrap();
+        agent
+            .apply(DesiredNode { volumes: vec![long, volumes[1].clone()].into(), ..desired(4) })
+            .await
+            .unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!(health_of(&report, 1), VolumeHealth::Online);
         assert_eq!(report.volumes[0].shortfall.as_ref().unwrap().reason, Reason::VolumeConflict);
         assert_eq!(names().await, ["postgres", "monday"]);
-        agent.apply(DesiredNode { volumes, ..desired(5) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: volumes.into(), ..desired(5) }).await.unwrap();
         settled(&handle, &agent).await;
     });
 }
@@ -215,10 +221,10 @@ fn serving_follows_what_is_wanted() {
     run(9, |handle| async move {
         let node = Node::with_disk("/disk", 64 * MIB);
         let agent = node.start(&handle).await;
-        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)], ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..desired(1) }).await.unwrap();
         settled(&handle, &agent).await;
         let aside = DesiredVolume { serve: false, generation: Generation(2), ..wanted(1, MIB) };
-        agent.apply(DesiredNode { volumes: vec![aside], ..desired(2) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![aside].into(), ..desired(2) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!(problem_of(&report.volumes[0].health).reason, Reason::NotServed);
         assert_eq!(report.volumes[0].generation, Generation(2));
@@ -226,7 +232,7 @@ fn serving_follows_what_is_wanted() {
         let hosts = AllowedHosts::Listed(BTreeSet::from(["nqn.host".to_owned()]));
         let back =
             DesiredVolume { allowed_hosts: hosts.clone(), generation: Generation(3), ..wanted(1, MIB) };
-        agent.apply(DesiredNode { volumes: vec![back], ..desired(3) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![back].into(), ..desired(3) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!(report.volumes[0].health, VolumeHealth::Online);
         assert_eq!(node.exports.borrow()[&volume_id(1)].allowed_hosts, hosts);
@@ -234,10 +240,10 @@ fn serving_follows_what_is_wanted() {
         // A lower epoch than the volume has seen is not served, whatever the revision.
         let higher = Epoch { incarnation: 1, counter: 2 };
         let raised = DesiredVolume { epoch: higher, generation: Generation(4), ..wanted(1, MIB) };
-        agent.apply(DesiredNode { volumes: vec![raised], ..desired(4) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![raised].into(), ..desired(4) }).await.unwrap();
         settled(&handle, &agent).await;
         let lower = DesiredVolume { generation: Generation(5), ..wanted(1, MIB) };
-        agent.apply(DesiredNode { volumes: vec![lower], ..desired(5) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![lower].into(), ..desired(5) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!(problem_of(&report.volumes[0].health).reason, Reason::Fenced);
         assert!(node.exports.borrow().is_empty());
@@ -250,7 +256,7 @@ fn a_volume_that_one_exporter_refuses_is_served_by_the_others() {
         let node = Node::with_disk("/disk", 64 * MIB);
         node.more_exporters.borrow_mut().push(Rc::new(FullExporter));
         let agent = node.start(&handle).await;
-        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)], ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..desired(1) }).await.unwrap();
         let report = settled(&handle, &agent).await;
         assert_eq!(node.exports.borrow().len(), 1);
         let volume = &report.volumes[0];
@@ -276,12 +282,12 @@ fn a_volume_is_withdrawn_from_all_exporters_at_once() {
             let busy = BusyExporter { fails, idle: Rc::clone(&idle), handle: handle.clone() };
             node.more_exporters.borrow_mut().push(Rc::new(busy));
             let agent = node.start(&handle).await;
-            agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)], ..desired(1) }).await.unwrap();
+            agent.apply(DesiredNode { volumes: vec![wanted(1, MIB)].into(), ..desired(1) }).await.unwrap();
             settled(&handle, &agent).await;
             assert_eq!(node.exports.borrow().len(), 1);
             idle.set(false);
             let aside = DesiredVolume { serve: false, ..wanted(1, MIB) };
-            agent.apply(DesiredNode { volumes: vec![aside], ..desired(2) }).await.unwrap();
+            agent.apply(DesiredNode { volumes: vec![aside].into(), ..desired(2) }).await.unwrap();
             handle.sleep(Duration::from_secs(1)).await;
             assert!(node.exports.borrow().is_empty(), "the other exporter does not wait");
             assert!(!agent.report().settled);
@@ -319,7 +325,7 @@ fn hosts_that_share_an_identifier_are_reported_and_served() {
         let node = Node::with_disk("/disk", 64 * MIB);
         let agent = node.start(&handle).await;
         agent
-            .apply(DesiredNode { volumes: vec![wanted(1, MIB), wanted(2, MIB)], ..desired(1) })
+            .apply(DesiredNode { volumes: vec![wanted(1, MIB), wanted(2, MIB)].into(), ..desired(1) })
             .await
             .unwrap();
         settled(&handle, &agent).await;
@@ -347,10 +353,10 @@ fn a_full_pool_is_reported_for_the_volumes_whose_writes_it_refuses() {
             DesiredVolume { content: Content::SnapshotOf(volume_id(3)), serve: false, ..wanted(4, MIB) };
         let mut volumes =
             vec![DesiredVolume { thin: true, ..wanted(1, 8 * MIB) }, wanted(2, MIB), wanted(3, MIB)];
-        agent.apply(DesiredNode { volumes: volumes.clone(), ..desired(1) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: volumes.clone().into(), ..desired(1) }).await.unwrap();
         settled(&handle, &agent).await;
         volumes.push(snapshot);
-        agent.apply(DesiredNode { volumes: volumes.clone(), ..desired(2) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: volumes.clone().into(), ..desired(2) }).await.unwrap();
         let reasons = async || {
             let volumes = settled(&handle, &agent).await.volumes.into_iter();
             volumes.map(|volume| Some(volume.shortfall?.reason)).collect::<Vec<_>>()
@@ -358,13 +364,16 @@ fn a_full_pool_is_reported_for_the_volumes_whose_writes_it_refuses() {
         assert_eq!(reasons().await, [None; 4]);
         let pool = agent.pool("pool").unwrap();
         volumes.push(wanted(5, (pool.free() - pool.reserved()) / MIB * MIB));
-        agent.apply(DesiredNode { volumes: volumes.clone(), ..desired(3) }).await.unwrap();
+        agent.apply(DesiredNode { volumes: volumes.clone().into(), ..desired(3) }).await.unwrap();
         assert_eq!(reasons().await, [Some(Reason::OutOfSpace), None, None, None, None]);
         let thick = crate::support::Bytes::open(&handle, &*node.device(volume_id(3)));
         thick.write(0, &[1; 4096]).await.expect("the pool has reserved the space");
 
         volumes.pop();
-        agent.apply(DesiredNode { volumes, tombstones: vec![tombstone(5, 1)], ..desired(4) }).await.unwrap();
+        agent
+            .apply(DesiredNode { volumes: volumes.into(), tombstones: vec![tombstone(5, 1)], ..desired(4) })
+            .await
+            .unwrap();
         eventually(&handle, &agent, |report| report.volumes[0].shortfall.is_none()).await;
     });
 }

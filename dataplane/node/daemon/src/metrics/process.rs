@@ -45,7 +45,7 @@ impl Sources {
         for (index, reactor) in self.reactors.iter().enumerate() {
             reactor_metrics(index, &reactor.stats());
         }
-        gauge!("basalt_target_subsystems").set(count(self.target.subsystems().len()));
+        gauge!("basalt_target_subsystems").set(count(self.target.subsystem_count()));
         counter!("basalt_target_authentication_failures_total")
             .absolute(self.target.failed_authentications());
         counter!("basalt_target_tls_handshake_failures_total").absolute(self.target.failed_handshakes());

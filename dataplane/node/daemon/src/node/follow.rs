@@ -3,15 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
-use basalt_agent::{Agent, DesiredNode, DesiredVolume, NodeReport, Reason, Refused};
+use basalt_agent::{Agent, DesiredNode, DesiredVolume, KeyedReport, NodeReport, Reason, Refused};
 use basalt_desired::{Content, DataKey};
 use basalt_reactor::Handle;
 use basalt_telemetry::Readiness;
-use tokio::runtime;
 use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep};
 
 use super::session::SessionState;
 use crate::metrics::node::Meters;
@@ -23,21 +24,22 @@ const SAVE_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_max_delay(Duration::from_millis(2500))
     .with_jitter()
     .without_max_times();
-/// Interval of the counts of pools and mirrors.
+/// Interval of the counts of pools and mirrors. They walk over all entries, so on a large node it is a multiple
+/// of their own length, up to a limit.
 const USAGE_INTERVAL: Duration = Duration::from_secs(2);
+const USAGE_PAUSE_FACTOR: u32 = 4000;
+const USAGE_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// Pause after the claims were listed, in lengths of that walk over all entries, and its limit.
+const CLAIMS_PAUSE_FACTOR: u32 = 200;
+const CLAIMS_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Receiver of the newest desired state.
 pub(super) type States = watch::Receiver<Option<DesiredNode>>;
 
 /// Gives the agent each desired state that comes. One that could not be stored is retried until it is stored
 /// or replaced. Runs on the reactor; ends when the daemon stops, and what is exported stays exported until
-/// the reactor ends. `copy` returns the newest state, and marks it as seen.
-pub(crate) async fn desired(
-    handle: &Handle,
-    agent: &Agent,
-    mut desired: States,
-    copy: impl AsyncFn(&mut States) -> Option<DesiredNode>,
-) {
+/// the reactor ends.
+pub(crate) async fn desired(handle: &Handle, agent: &Agent, mut desired: States) {
     let (mut delays, mut delay) = (None, None);
     loop {
         match next(handle, &mut desired, delay).await {
@@ -45,7 +47,7 @@ pub(crate) async fn desired(
             Next::Another => (delays, delay) = (None, None),
             Next::Again => {}
         }
-        let Some(newest) = copy(&mut desired).await else { continue };
+        let Some(newest) = desired.borrow_and_update().clone() else { continue };
         let revision = newest.revision;
         delay = match agent.apply(newest).await {
             Ok(()) => {
@@ -69,20 +71,6 @@ pub(crate) async fn desired(
     }
 }
 
-/// Copies the newest state on a management thread, and marks it as seen. A copy of thousands of entries would
-/// hold up the leases on the reactor. Returns `None` if the daemon ends meanwhile.
-pub(super) async fn copy_on(management: &runtime::Handle, states: &mut States) -> Option<DesiredNode> {
-    states.mark_unchanged();
-    let mut moved = states.clone();
-    let copied = management.spawn_blocking(move || {
-        let newest = moved.borrow_and_update().clone();
-        (moved, newest)
-    });
-    let (seen, newest) = copied.await.ok()?;
-    *states = seen;
-    newest
-}
-
 /// Gives the agent the data keys that come, without waiting for a desired state that is being stored.
 pub(super) async fn keys(agent: Agent, mut keys: watch::Receiver<Vec<DataKey>>) {
     while keys.changed().await.is_ok() {
@@ -90,12 +78,15 @@ pub(super) async fn keys(agent: Agent, mut keys: watch::Receiver<Vec<DataKey>>) 
     }
 }
 
-/// Tells the log the claims of each desired state.
+/// Tells the log the claims of the newest desired state.
 pub(super) async fn claims(mut states: watch::Receiver<Option<DesiredNode>>) {
     loop {
-        if let Some(state) = &*states.borrow_and_update() {
-            basalt_telemetry::name_claims(claims_of(&state.volumes));
+        let (began, volumes) =
+            (Instant::now(), states.borrow_and_update().as_ref().map(|it| it.volumes.clone()));
+        if let Some(volumes) = volumes {
+            basalt_telemetry::name_claims(claims_of(&volumes));
         }
+        sleep((began.elapsed() * CLAIMS_PAUSE_FACTOR).min(CLAIMS_PAUSE_MAX)).await;
         if states.changed().await.is_err() {
             return;
         }
@@ -104,7 +95,7 @@ pub(super) async fn claims(mut states: watch::Receiver<Option<DesiredNode>>) {
 
 /// Returns claims by the ids and names of volumes. A snapshot has the claim of its volume. Only a served
 /// volume is known by its name, because that of a released one may belong to another by now.
-fn claims_of(volumes: &[DesiredVolume]) -> Vec<(String, &str)> {
+fn claims_of(volumes: &[Arc<DesiredVolume>]) -> Vec<(String, &str)> {
     let own: BTreeMap<_, _> = volumes.iter().filter_map(|it| Some((it.id, it.claim.as_deref()?))).collect();
     let mut claims = Vec::new();
     for volume in volumes {
@@ -121,11 +112,13 @@ fn claims_of(volumes: &[DesiredVolume]) -> Vec<(String, &str)> {
 /// does.
 pub(super) async fn counts(handle: Handle, agent: Agent, meters: Meters) {
     loop {
+        let began = handle.precise_now();
         meters.pools.send_replace(agent.pool_counts());
         meters.mirrors.send_replace(agent.mirror_counts());
         meters.limits.send_replace(agent.limit_counts());
         meters.socket_transports.send_replace(agent.socket_transports());
-        handle.sleep(USAGE_INTERVAL).await;
+        let pause = handle.precise_now().since(began) * USAGE_PAUSE_FACTOR;
+        handle.sleep(pause.clamp(USAGE_INTERVAL, USAGE_INTERVAL_MAX)).await;
     }
 }
 
@@ -150,7 +143,7 @@ pub(crate) async fn finish(agent: Agent, to_finish: oneshot::Receiver<oneshot::S
 /// Ends once the desired state no longer names this node as the target of a replicated volume.
 pub(crate) async fn handover(mut states: watch::Receiver<Option<DesiredNode>>) {
     let is_done = |state: &Option<DesiredNode>| {
-        !state.iter().flat_map(|state| &state.volumes).any(DesiredVolume::is_target)
+        !state.iter().flat_map(|state| &state.volumes).any(|volume| volume.is_target())
     };
     // An error means that no desired state can come any more.
     states.wait_for(is_done).await.ok();
@@ -186,7 +179,7 @@ async fn next(
 pub(crate) async fn readiness(
     readiness: Readiness,
     mut states: watch::Receiver<SessionState>,
-    mut reports: watch::Receiver<Option<NodeReport>>,
+    mut reports: watch::Receiver<Option<KeyedReport>>,
 ) {
     let control = readiness.gate("control-plane", "no session yet");
     let settled = readiness.gate("desired-state", "not tried yet");
@@ -202,7 +195,7 @@ pub(crate) async fn readiness(
                 false
             }
         };
-        match startup.obstacle(is_connected, reports.borrow_and_update().as_ref()) {
+        match startup.obstacle(is_connected, reports.borrow_and_update().as_ref().map(KeyedReport::node)) {
             None => settled.open(),
             Some(reason) => settled.close(reason),
         }
@@ -241,7 +234,6 @@ mod tests {
     use std::io;
     use std::net::SocketAddr;
     use std::rc::Rc;
-    use std::sync::Arc;
 
     use basalt_agent::{
         AgentConfig, DiskOpener, Listeners, LocalFuture, Ports, Reporter, StateStore, StoreError,
@@ -280,8 +272,8 @@ mod tests {
     }
 
     impl Reporter for Port {
-        fn report(&self, report: &NodeReport) {
-            self.0.reports.borrow_mut().push(report.clone());
+        fn report(&self, report: &KeyedReport) {
+            self.0.reports.borrow_mut().push(report.whole());
         }
     }
 
@@ -323,8 +315,7 @@ mod tests {
             let agent = Agent::start(&handle, AgentConfig::default(), ports).await.unwrap();
             let (send, receive) = watch::channel(None);
             let follower = handle.clone();
-            let copy = async |states: &mut States| states.borrow_and_update().clone();
-            drop(handle.spawn(async move { desired(&follower, &agent, receive, copy).await }));
+            drop(handle.spawn(async move { desired(&follower, &agent, receive).await }));
             test(handle, directory, send).await;
         });
         for _ in 0..1_000_000 {
@@ -339,16 +330,6 @@ mod tests {
             }
         }
         panic!("no progress");
-    }
-
-    #[tokio::test]
-    async fn a_copied_state_counts_as_seen() {
-        let (send, mut states) = watch::channel(None);
-        send.send_replace(Some(state(1)));
-        assert_eq!(copy_on(&runtime::Handle::current(), &mut states).await, Some(state(1)));
-        assert!(!states.has_changed().unwrap());
-        send.send_replace(Some(state(2)));
-        assert!(states.has_changed().unwrap());
     }
 
     #[test]

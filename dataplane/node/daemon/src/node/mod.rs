@@ -25,7 +25,7 @@ use std::{fs, io};
 
 use anyhow::Context;
 use basalt_agent::nvme_tcp::{NvmeTcpExporter, NvmeTcpListeners};
-use basalt_agent::{Agent, AgentConfig, DesiredNode, NodeReport, Owner, Ports, Transports};
+use basalt_agent::{Agent, AgentConfig, DesiredNode, KeyedReport, Owner, Ports, Transports};
 use basalt_identity::{Credentials, Identity, Role, Security};
 use basalt_nvmf_target::Target;
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetControl, TcpTargetOptions};
@@ -244,7 +244,7 @@ struct AgentEnds {
     file: DesiredFile,
     desired: watch::Receiver<Option<DesiredNode>>,
     keys: watch::Receiver<Vec<basalt_desired::DataKey>>,
-    reports: watch::Sender<Option<NodeReport>>,
+    reports: watch::Sender<Option<KeyedReport>>,
     meters: Meters,
     settings: AgentConfig,
     vhost_dir: PathBuf,
@@ -309,8 +309,7 @@ fn start_reactors(
             drop(handle.spawn(follow::end(agent.clone(), ends.to_end)));
             drop(handle.spawn(follow::finish(agent.clone(), ends.to_finish)));
             drop(handle.spawn(follow::keys(agent.clone(), ends.keys)));
-            let copy = async |states: &mut follow::States| follow::copy_on(&management, states).await;
-            follow::desired(&handle, &agent, ends.desired, copy).await;
+            follow::desired(&handle, &agent, ends.desired).await;
         });
         drop(task);
     };

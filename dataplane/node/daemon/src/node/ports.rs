@@ -11,7 +11,7 @@ use basalt_agent::{
     Agent, DiskBinding, DiskOpener, LocalFuture, OpenFailure, Reporter, StateStore, StoreError,
 };
 use basalt_bdev::BlockDevice;
-use basalt_desired::{DesiredNode, DiskDriver, NodeReport, NvmeReport, Problem, Reason};
+use basalt_desired::{DesiredNode, DiskDriver, KeyedReport, NvmeReport, Problem, Reason};
 use basalt_device_uring::{UringDevice, UringError, UringOptions};
 use basalt_reactor::{DiskError, DiskOptions, Handle};
 use tokio::runtime;
@@ -239,18 +239,18 @@ impl StateStore for ManagementStore {
 
 /// Hands reports to the session and to the metrics.
 pub(crate) struct ReportSender {
-    reports: watch::Sender<Option<NodeReport>>,
+    reports: watch::Sender<Option<KeyedReport>>,
 }
 
 impl ReportSender {
     /// Reports go to the receivers of `reports`; each sees the newest.
-    pub(crate) fn new(reports: watch::Sender<Option<NodeReport>>) -> Self {
+    pub(crate) fn new(reports: watch::Sender<Option<KeyedReport>>) -> Self {
         Self { reports }
     }
 }
 
 impl Reporter for ReportSender {
-    fn report(&self, report: &NodeReport) {
+    fn report(&self, report: &KeyedReport) {
         self.reports.send_modify(|last| {
             last.get_or_insert_default().catch_up(report);
         });

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
-use basalt_agent::{DesiredNode, NodeReport, Problem, Reason};
-use basalt_desired::{DataKey, PoolDisks, ReplicaReport};
+use basalt_agent::{DesiredNode, KeyedReport, Problem, Reason};
+use basalt_desired::{DataKey, PoolDisks};
 use basalt_identity::{Connector, Security};
 use basalt_lvol::id::Revision;
 use basalt_proto::node::control_message::Body as FromControl;
@@ -103,7 +103,7 @@ pub(crate) struct SessionEnds {
     /// The data keys that came last.
     pub(crate) keys: watch::Sender<Vec<DataKey>>,
     /// Report to be sent; `None` before the first one.
-    pub(crate) report: watch::Receiver<Option<NodeReport>>,
+    pub(crate) report: watch::Receiver<Option<KeyedReport>>,
     /// Blank disks, which are sent with each report.
     pub(crate) blank_disks: watch::Receiver<BlankDisks>,
     /// State of the session.
@@ -122,9 +122,7 @@ impl SessionEnds {
 
     /// True if a failover or a change of an in-sync set waits for the leader.
     fn is_urgent(&self) -> bool {
-        let report = self.report.borrow();
-        let volumes = report.iter().flat_map(|report| &report.volumes);
-        volumes.filter_map(|volume| volume.replica.as_ref()).any(ReplicaReport::is_urgent)
+        self.report.borrow().as_ref().is_some_and(KeyedReport::is_urgent)
     }
 }
 
@@ -452,7 +450,7 @@ impl Stream {
         let mut beats = interval(Duration::from_millis(welcome.heartbeat_interval_ms).max(HEARTBEAT_MIN));
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heard = Instant::now();
-        let (mut answers, mut sent) = (JoinSet::new(), SentReports::new(welcome));
+        let (mut answers, mut sent) = (JoinSet::new(), SentReports::new(&welcome.features));
         // The new leader knows nothing of what is here: it gets the whole report first.
         ends.report.mark_changed();
         loop {

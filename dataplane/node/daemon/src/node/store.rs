@@ -213,7 +213,7 @@ impl DesiredFile {
             replace(&self.directory, name, &bytes.map_err(failed("encode", &self.directory.join(name)))?)
         };
         let mut base = self.base.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(bytes) = base.as_ref().and_then(|base| base.encode_delta(desired)) {
+        if let Some(bytes) = base.as_mut().and_then(|base| base.encode_delta(desired)) {
             return write(delta::FILE, bytes);
         }
         // After a failed write, either state may be in the file.

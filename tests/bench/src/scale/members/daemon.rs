@@ -225,9 +225,7 @@ impl DaemonState {
             Some(FromControl::Refusal(refusal)) => bail!("refused: {}", refusal.message),
             _ => return Ok(false),
         };
-        if self.entries.apply(state, message.revision, |volume| self.node.is_writing(volume))? {
-            self.next_report = NextReport::Whole;
-        }
+        self.entries.apply(state, message.revision, |volume| self.node.is_writing(volume))?;
         let targets = self.entries.count(|entry| entry.is_target);
         let without_zone = self.entries.count(|entry| entry.is_target && !entry.needs_zone);
         self.progress.send_modify(|it| {
@@ -272,7 +270,9 @@ impl DaemonState {
             NextReport::Whole => NextReport::Partial(None),
             NextReport::Partial(heartbeats) => NextReport::Partial(heartbeats.or(Some(0))),
         };
-        Some(self.message(FromNode::Report(NodeReport { partial, ..encode_report(&self.name, &report) })))
+        let gone = self.entries.gone.drain(..).filter(|_| partial).map(|id| id.to_string()).collect();
+        let report = NodeReport { partial, gone, ..encode_report(&self.name, &report) };
+        Some(self.message(FromNode::Report(report)))
     }
 
     fn message(&self, body: FromNode) -> NodeMessage {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use basalt_desired::{DesiredNode, DesiredVolume};
+use basalt_ids::VolumeId;
 use basalt_proto::node::DesiredState;
 use basalt_wire::session::decode_desired;
 
@@ -28,17 +29,18 @@ pub(super) struct Entries {
     /// The state without its volumes; `None` before the first.
     pub(super) node: Option<DesiredNode>,
     pub(super) all: Vec<Entry>,
+    /// Ids of the entries and tombstones that have left since the last report.
+    pub(super) gone: Vec<VolumeId>,
 }
 
 impl Entries {
-    /// Takes a whole state or a delta. Returns true if a volume or tombstone has gone, which only a whole
-    /// report can tell.
+    /// Takes a whole state or a delta.
     pub(super) fn apply(
         &mut self,
         mut state: DesiredState,
         revision: u64,
         is_writing: impl Fn(&DesiredVolume) -> bool,
-    ) -> Result<bool> {
+    ) -> Result<()> {
         let runs = std::mem::take(&mut state.unchanged);
         let mut node = decode_desired(state, revision)?;
         let mut base = Vec::from_iter(self.all.drain(..).map(Some));
@@ -61,10 +63,11 @@ impl Entries {
             self.all.extend(changed.by_ref().take(between).chain(entries));
         }
         self.all.extend(changed);
-        let mut tombstones = self.node.iter().flat_map(|before| &before.tombstones);
-        let has_lost = !former.is_empty() || tombstones.any(|it| !node.tombstones.contains(it));
+        let tombstones = self.node.iter().flat_map(|before| &before.tombstones);
+        let confirmed = tombstones.filter(|it| !node.tombstones.contains(it)).map(|it| it.volume);
+        self.gone.extend(former.into_keys().chain(confirmed));
         self.node = Some(node);
-        Ok(has_lost)
+        Ok(())
     }
 
     /// Marks the chosen entries for the next report, and returns true if there is one.

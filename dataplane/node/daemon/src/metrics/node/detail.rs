@@ -130,7 +130,7 @@ mod tests {
                 }
             }
             meters.mirrors.send_replace(mirrors);
-            meters.reports.send_replace(Some(NodeReport { volumes, ..report(&[("fast", &disks)]) }));
+            meters.reports.send_replace(Some(NodeReport { volumes, ..report(&[("fast", &disks)]) }.into()));
             meters.pools.send_replace(vec![PoolCounts {
                 name: "fast".into(),
                 usage: PoolUsage::default(),

@@ -9,11 +9,10 @@ mod pools;
 mod report;
 mod sockets;
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use basalt_agent::{LayerBuilder, Metering, MirrorCounts, NodeReport, Place, PoolCounts};
+use basalt_agent::{KeyedReport, LayerBuilder, Metering, MirrorCounts, Place, PoolCounts};
 use basalt_bdev::LimitCounts;
 use basalt_lvol::id::VolumeId;
 use basalt_nvmf_rdma::RdmaMeter;
@@ -95,7 +94,7 @@ pub(crate) struct Meters {
     pub(crate) rdma: RdmaMeter,
     pub(crate) iscsi: Arc<basalt_iscsi::Targets>,
     /// The agent's last report.
-    pub(crate) reports: watch::Sender<Option<NodeReport>>,
+    pub(crate) reports: watch::Sender<Option<KeyedReport>>,
 }
 
 impl Meters {
@@ -140,7 +139,9 @@ impl Meters {
         pools::expose(&self.pools.borrow(), &detail, &mut exposition);
         mirrors::expose(&self.mirrors.borrow(), &detail, &mut exposition);
         limits::expose(&self.limits.borrow(), &detail, &mut exposition);
-        if let Some(report) = &*self.reports.borrow() {
+        // The reactor waits while the report is borrowed.
+        let whole = self.reports.borrow().as_ref().map(KeyedReport::whole);
+        if let Some(report) = &whole {
             report::expose(report, &mut exposition);
             super::caches::expose_states(report, &mut exposition);
             sockets::expose(&report.sockets, &self.socket_transports.borrow(), &mut exposition);
@@ -174,13 +175,12 @@ impl Meters {
     }
 
     /// Drops the counters of volumes and disks that are closed and not in the report.
-    fn forget_gone(&self, report: &NodeReport) {
-        let ids = || report.volumes.iter().map(|volume| volume.id.to_string()).collect::<BTreeSet<_>>();
-        let volumes = LazyCell::new(ids);
-        self.volumes.forget_closed(|id| volumes.contains(id));
-        self.replicas.forget_closed(|id| volumes.contains(id));
+    fn forget_gone(&self, report: &KeyedReport) {
+        let is_reported = |id: &str| id.parse().is_ok_and(|id| report.volume(id).is_some());
+        self.volumes.forget_closed(is_reported);
+        self.replicas.forget_closed(is_reported);
         self.sockets.forget_closed(|_| false);
-        let disks = report.pools.iter().flat_map(|pool| &pool.disks);
+        let disks = report.node().pools.iter().flat_map(|pool| &pool.disks);
         let disks: BTreeSet<&str> = disks.map(|disk| disk.path.as_str()).collect();
         self.disks.forget_closed(|path| disks.contains(path));
     }
@@ -192,7 +192,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
-    use basalt_agent::{Build, LayerRequest, VolumeHealth, VolumeReport};
+    use basalt_agent::{Build, LayerRequest, NodeReport, VolumeHealth, VolumeReport};
     use basalt_bdev::{
         AsyncChannel, BlockCount, BlockDevice, BlockSize, IoError, LayeredDevice, Lba, MeteredKind,
     };
@@ -298,7 +298,7 @@ mod tests {
                 portals: Vec::new(),
             };
             let volumes = ids.iter().map(report).collect();
-            self.meters.forget_gone(&NodeReport { volumes, ..NodeReport::default() });
+            self.meters.forget_gone(&NodeReport { volumes, ..NodeReport::default() }.into());
         }
     }
 
@@ -419,14 +419,14 @@ mod tests {
             meters.expose_devices(&Detail::All, &mut exposition);
             exposition.as_str().contains(&format!("disk=\"{path}\""))
         };
-        let report = report(&[("fast", &["/dev/a"])]);
+        let report = report(&[("fast", &["/dev/a"])]).into();
         let (a, b) = (open("/dev/a"), open("/dev/b"));
         meters.forget_gone(&report);
         assert!(shown("/dev/a") && shown("/dev/b"), "both are open");
         drop((a, b));
         meters.forget_gone(&report);
         assert!(shown("/dev/a") && !shown("/dev/b"));
-        meters.forget_gone(&NodeReport::default());
+        meters.forget_gone(&KeyedReport::default());
         assert!(!shown("/dev/a"));
     }
 }

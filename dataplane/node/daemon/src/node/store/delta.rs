@@ -1,9 +1,8 @@
 //! A large desired state as two files: a base, and the delta from it to the newest state.
 
-use std::collections::BTreeMap;
 use std::io;
 
-use basalt_desired::{Delta, DesiredNode, DesiredVolume};
+use basalt_desired::{Delta, DesiredNode, EntryChange};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -14,13 +13,14 @@ pub(super) const BASE_MAGIC: &[u8; 8] = b"BSLTDES5";
 const DELTA_MAGIC: &[u8; 8] = b"BSLTDLT1";
 /// Fewest volumes of a base. A smaller state costs no more to write than its syncs do.
 const VOLUMES_MIN: usize = 64;
-/// A new base is written once more than one in so many volumes have changed.
-const CHANGED_DIVISOR: usize = 8;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Base {
     id: Uuid,
     state: DesiredNode,
+    /// Number of the volumes in all deltas that were written against this base.
+    #[serde(skip)]
+    rewritten: usize,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -32,39 +32,44 @@ struct StoredDelta {
 impl Base {
     /// Returns `None` for a small state.
     pub(super) fn of(state: &DesiredNode) -> Option<Self> {
-        (state.volumes.len() >= VOLUMES_MIN).then(|| Self { id: Uuid::new_v4(), state: state.clone() })
+        (state.volumes.len() >= VOLUMES_MIN).then(|| Self {
+            id: Uuid::new_v4(),
+            state: state.clone(),
+            rewritten: 0,
+        })
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
         frame(BASE_MAGIC, self)
     }
 
-    /// Returns `None` if a new base is due.
-    pub(super) fn encode_delta(&self, state: &DesiredNode) -> Option<io::Result<Vec<u8>>> {
+    /// Returns `None` if a new base is due. Each delta repeats the changes of those before it, so that is the
+    /// case once the deltas have cost as much as the base.
+    pub(super) fn encode_delta(&mut self, state: &DesiredNode) -> Option<io::Result<Vec<u8>>> {
         let delta = Delta::between(&self.state, state);
-        let is_small = delta.state.volumes.len() < state.volumes.len() / CHANGED_DIVISOR;
-        (is_small && !self.outlasts_secret(state))
+        self.rewritten += delta.state.volumes.len();
+        let is_cheap = state.volumes.len() >= VOLUMES_MIN && self.rewritten < self.state.volumes.len();
+        (is_cheap && !self.outlasts_secret(state))
             .then(|| frame(DELTA_MAGIC, &StoredDelta { base: self.id, delta }))
     }
 
     /// True if the base has a wrapped key or a host's secret that `state` has not. Those must leave the disk.
     fn outlasts_secret(&self, state: &DesiredNode) -> bool {
-        let has_secret =
-            |volume: &&DesiredVolume| volume.key.is_some() || !volume.attached.secrets.is_empty();
-        let current: BTreeMap<_, _> =
-            state.volumes.iter().filter(has_secret).map(|new| (new.id, new)).collect();
-        self.state.volumes.iter().filter(has_secret).any(|old| {
-            current
-                .get(&old.id)
-                .is_none_or(|new| new.key != old.key || new.attached.secrets != old.attached.secrets)
-        })
+        state.volumes.changes_since(&self.state.volumes).into_iter().any(
+            |EntryChange { before, after, .. }| {
+                let with_secret = before.filter(|old| old.key.is_some() || !old.attached.secrets.is_empty());
+                with_secret.is_some_and(|old| {
+                    after.is_none_or(|new| new.key != old.key || new.attached.secrets != old.attached.secrets)
+                })
+            },
+        )
     }
 }
 
 /// Decodes the newest state from the bytes of both files.
 pub(super) fn decode(base: &[u8], delta: Option<&[u8]>) -> Result<DesiredNode, &'static str> {
     const DAMAGED: &str = "the file desired-delta beside it is not valid";
-    let Base { id, state } = unframe(BASE_MAGIC, base)?;
+    let Base { id, state, .. } = unframe(BASE_MAGIC, base)?;
     match delta.map(|bytes| unframe(DELTA_MAGIC, bytes)).transpose().map_err(|_| DAMAGED)? {
         Some(StoredDelta { base, delta }) if base == id => delta.apply(Some(&state)).ok_or(DAMAGED),
         _ => Ok(state),
@@ -75,6 +80,7 @@ pub(super) fn decode(base: &[u8], delta: Option<&[u8]>) -> Result<DesiredNode, &
 mod tests {
     use std::fs;
 
+    use basalt_desired::DesiredVolume;
     use basalt_ids::VolumeId;
     use basalt_wire::session::delta as wire;
 
@@ -109,8 +115,14 @@ mod tests {
 
     #[test]
     fn only_small_changes_of_large_states_are_stored_as_deltas() {
-        let sizes = [0..9, 0..10, 0..100, 0..101, 5..110, 0..200, 1..200, 0..3];
+        let sizes = [0..9, 0..10, 0..100, 0..101, 5..110, 0..250, 1..250, 0..3];
         assert_eq!(save_all(sizes.map(linked)), [false, false, false, true, true, false, true, false]);
+    }
+
+    #[test]
+    fn a_new_base_is_written_once_the_deltas_have_cost_as_much() {
+        let sizes = [0..100, 0..120, 0..121, 0..122, 0..123, 0..124, 0..125];
+        assert_eq!(save_all(sizes.map(linked)), [false, true, true, true, true, false, true]);
     }
 
     #[test]
