@@ -133,7 +133,7 @@ impl State {
     pub(crate) const MAX_SNAPSHOTS_AT_LEVEL_20: usize = 65_536;
     /// Maximum number of replicas of volumes and snapshots on one node. Only the leader checks it, before it
     /// proposes: entries of earlier releases may exceed it.
-    pub const MAX_REPLICAS_ON_NODE: usize = 65_536;
+    pub const MAX_REPLICAS_ON_NODE: usize = Data::REPLICAS_ON_NODE_MAX;
     /// Maximum number of members ever listed at once.
     pub const MAX_MEMBERS: usize = 16;
 

@@ -93,6 +93,8 @@ pub(crate) struct Data {
 impl Data {
     /// Maximum number of volumes.
     pub(crate) const VOLUMES_MAX: usize = 131_072;
+    /// Maximum number of replicas of volumes and snapshots on one node.
+    pub(crate) const REPLICAS_ON_NODE_MAX: usize = 65_536;
 
     /// Takes the stored tables, and builds their index.
     pub(crate) fn restore(

@@ -4,10 +4,9 @@
 //! The index only proposes nodes. Each of their pools is judged by the state, so a stale entry can make a
 //! placement less even, but never wrong.
 
-use super::FEW_VOLUMES;
+use super::{FEW_VOLUMES, Pools};
 use crate::ids::{Bytes, NodeName};
-use crate::nodes::{CommittedSpace, Placement, Selector};
-use crate::state::State;
+use crate::nodes::{CommittedSpace, Nodes, Placement, Selector};
 use crate::tables::edit;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,9 +45,9 @@ struct Entry {
 
 impl PoolIndex {
     /// Reads the pools of a node again, after a change of the node or of its replicas.
-    pub(crate) fn note(&mut self, state: &State, name: &NodeName) {
-        self.note_block_size(state, name);
-        let (before, now) = (self.entries.remove(name).unwrap_or_default(), entries_of(state, name));
+    pub(crate) fn note(&mut self, pools: Pools<'_>, name: &NodeName) {
+        self.note_block_size(pools, name);
+        let (before, now) = (self.entries.remove(name).unwrap_or_default(), entries_of(pools, name));
         if before != now {
             for (zone, entry) in before {
                 edit(&mut self.zones, &zone, |orders| {
@@ -70,7 +69,7 @@ impl PoolIndex {
         self.entries.len() > FEW_NODES
             && selector.pool.is_none()
             && selector.labels.is_empty()
-            && spread_label.is_none_or(|label| label == crate::nodes::Nodes::ZONE_LABEL)
+            && spread_label.is_none_or(|label| label == Nodes::ZONE_LABEL)
     }
 
     pub(super) fn zones(&self) -> impl Iterator<Item = Option<&String>> {
@@ -96,11 +95,11 @@ impl PoolIndex {
         self.block_counts.keys().next().copied()
     }
 
-    fn note_block_size(&mut self, state: &State, name: &NodeName) {
+    fn note_block_size(&mut self, pools: Pools<'_>, name: &NodeName) {
         if let Some(before) = self.blocks.remove(name) {
             edit(&mut self.block_counts, &before, |count| *count -= 1);
         }
-        let node = state.nodes.get(name);
+        let node = pools.nodes.get(name);
         let sizes =
             node.iter().flat_map(|it| it.spec.pools.keys().filter_map(|pool| it.pool(pool)?.block_size));
         if let Some(size) = sizes.min() {
@@ -111,13 +110,13 @@ impl PoolIndex {
 }
 
 /// Returns the pools of a node that take new replicas, with their zones.
-fn entries_of(state: &State, name: &NodeName) -> Vec<(Option<String>, Entry)> {
+fn entries_of(pools: Pools<'_>, name: &NodeName) -> Vec<(Option<String>, Entry)> {
     let node =
-        state.nodes.get(name).filter(|it| it.liveness.is_live() && !state.cordons().contains_key(name));
+        pools.nodes.get(name).filter(|it| it.liveness.is_live() && !pools.nodes.cordons().contains_key(name));
     let online = node.iter().flat_map(|it| it.lasting_pools().filter(|(pool, _)| it.has_online(pool)));
     let entries = online.filter_map(|(pool, _)| {
         let pool = Placement { node: name.clone(), pool: pool.clone() };
-        let (zone, room) = (state.nodes.zone(&pool, None).cloned(), state.room(&pool)?);
+        let (zone, room) = (pools.nodes.zone(&pool, None).cloned(), pools.room(&pool)?);
         let load = room.claim.replicas.max(FEW_VOLUMES);
         Some((zone, Entry { load, room: Reverse(room.for_guarantee()), pool }))
     });

@@ -16,7 +16,6 @@ use crate::ids::{Bytes, NodeName, PoolName};
 use crate::nodes::{
     CommittedSpace, Demand, NoFit, Node, Nodes, Placement, PoolObserved, PoolSpec, Room, Selector, space,
 };
-use crate::state::State;
 use basalt_desired::PoolHealth;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -328,7 +327,7 @@ impl<'a> Pools<'a> {
         Some(Room::new(node.pool(&placement.pool)?, spec.over_provisioning, self.data.claim(placement)))
     }
 
-    /// Returns true if a node stays within [`State::MAX_REPLICAS_ON_NODE`] with `more` replicas, beside those
+    /// Returns true if a node stays within [`Data::REPLICAS_ON_NODE_MAX`] with `more` replicas, beside those
     /// of commands that are not applied yet.
     pub(crate) fn has_slots(
         &self,
@@ -340,7 +339,7 @@ impl<'a> Pools<'a> {
         let claims =
             pools.filter_map(|pool| reserved.get(&Placement { node: node.clone(), pool: pool.clone() }));
         let coming: u64 = claims.map(|claim| claim.replicas).sum();
-        (self.data.count_on(node) + more) as u64 + coming <= State::MAX_REPLICAS_ON_NODE as u64
+        (self.data.count_on(node) + more) as u64 + coming <= Data::REPLICAS_ON_NODE_MAX as u64
     }
 
     /// Claim that a new replica would have on a pool.

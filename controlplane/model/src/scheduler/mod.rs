@@ -173,7 +173,7 @@ impl Scheduler {
             scheduler.queue_unlisted(state, node);
             scheduler.outages.note(state, node);
             scheduler.nodes.note(state, node);
-            scheduler.pools.note(state, node);
+            scheduler.pools.note(state.pools(), node);
         }
         scheduler
     }
@@ -199,7 +199,7 @@ impl Scheduler {
                     if self.nodes.note(state, node) {
                         self.reviews.push_node(state, node, Priority::Routine);
                     }
-                    self.pools.note(state, node);
+                    self.pools.note(state.pools(), node);
                     self.queue_unlisted(state, node);
                     self.note_pools(state, node);
                     self.outages.note(state, node);
@@ -215,11 +215,11 @@ impl Scheduler {
                 Change::NodeRemoved(node) => {
                     self.responsive.remove(node);
                     self.lasting_pools.remove(node);
-                    self.pools.note(state, node);
+                    self.pools.note(state.pools(), node);
                     self.nodes.note(state, node);
                     self.outages.note(state, node);
                 }
-                Change::Desired(node) | Change::Cordon(node) => self.pools.note(state, node),
+                Change::Desired(node) | Change::Cordon(node) => self.pools.note(state.pools(), node),
                 Change::Member(_)
                 | Change::MemberRemoved(_)
                 | Change::Trash(_)
