@@ -1,7 +1,8 @@
 //! Queue for the TLS handshakes of one reactor's links (docs/internals/links.md, "Many links at once").
 //!
 //! Each address has a semaphore. Without it a failover of many volumes would overflow the helper threads at
-//! both ends, and all its handshakes would finish late together.
+//! both ends, and all its handshakes would finish late together. The semaphore widens while connections
+//! succeed, because each takes a dozen round trips, and those are long between busy nodes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -18,8 +19,10 @@ use basalt_reactor::Handle;
 
 use crate::renewals::is_slow;
 
-/// Most connections under way to one address. Further ones wait.
-const RUNNING_MAX: usize = 16;
+/// Connections under way to one address when its queue begins. Further ones wait.
+const WINDOW_FIRST: usize = 16;
+/// Limit of that number, which each success raises by one.
+const WINDOW_MAX: usize = 64;
 /// Time without a successful connection after which a queue counts as stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
 
@@ -57,7 +60,7 @@ pub(crate) async fn in_turn<T, E>(
     }
     let ticket = Ticket::draw(handle.singleton(Rc::default), options.address, purpose);
     poll_fn(|context| ticket.poll(context.waker())).await;
-    connect.await.inspect(|_| ticket.with_peer(|peer| peer.succeeded = Some(handle.now())))
+    connect.await.inspect(|_| ticket.with_peer(|peer| peer.note_success(handle.now())))
 }
 
 #[derive(Default)]
@@ -78,11 +81,16 @@ struct Peer {
     waiting: BTreeMap<Position, Waker>,
     /// Time at which a connection last succeeded.
     succeeded: Option<Instant>,
+    successes: usize,
 }
 
 impl Peer {
+    fn note_success(&mut self, now: Instant) {
+        (self.succeeded, self.successes) = (Some(now), self.successes + 1);
+    }
+
     fn admit(&mut self) {
-        while self.running < RUNNING_MAX
+        while self.running < WINDOW_MAX.min(WINDOW_FIRST + self.successes)
             && let Some((_, waker)) = self.waiting.pop_first()
         {
             self.running += 1;
@@ -143,5 +151,22 @@ impl Drop for Ticket {
         if is_idle {
             self.queues.peers.borrow_mut().remove(&self.address);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_success_lets_one_more_connection_run_up_to_a_limit() {
+        let waiting = (0..200).map(|number| ((true, number), Waker::noop().clone())).collect();
+        let mut peer = Peer { waiting, ..Peer::default() };
+        let mut running_after = |successes| {
+            (0..successes).for_each(|_| peer.note_success(Instant::ORIGIN));
+            peer.admit();
+            peer.running
+        };
+        assert_eq!([0, 16, 100].map(&mut running_after), [16, 32, 64]);
     }
 }
