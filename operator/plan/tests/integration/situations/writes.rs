@@ -101,7 +101,12 @@ fn a_volume_is_settled_only_while_nothing_is_to_be_said_of_it() {
     let changes: [fn(&mut World); 6] = [
         |world| world.change_volume("v", |spec| spec.size = Size::Text("2Ti".to_owned())),
         |world| attachments::attach(world, "a"),
-        |world| world.delete_volume("v"),
+        |world| {
+            attachments::attach(world, "a");
+            world.come_to_rest();
+            assert!(volume(world).settled);
+            world.delete_volume("v");
+        },
         |world| world.control.refused_host = Some("nqn.2026-01.example:stranger".to_owned()),
         |world| {
             world.control.shortfall = Some(Problem { reason: "PoolReadOnly".into(), message: "m".into() })
