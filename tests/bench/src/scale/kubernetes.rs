@@ -3,7 +3,7 @@
 mod apiserver;
 mod provisioner;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -24,10 +24,11 @@ use super::members::report::HollowNode;
 use crate::daemon::program;
 use crate::lines::{self, Line, Part};
 use crate::peers::Process;
+use crate::pool::large::memory_mib_of;
 use crate::scale::prometheus::{label, series};
 use crate::spdk::{self, free_address, start_listening};
 use apiserver::{Apiserver, Writes};
-use provisioner::provision;
+use provisioner::{count_volumes, provision};
 
 /// Time without a write after which the operator counts as done.
 const QUIET: Duration = Duration::from_secs(10);
@@ -39,6 +40,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BATCH: u32 = 1000;
 /// Repetitions of a request, of which the slowest is judged.
 const REQUESTS: usize = 5;
+/// Memory that the chart requests for the operator, and for the CSI controller.
+const REQUEST_MIB: f64 = 128.0;
+/// Further memory of the operator for each volume (docs/guide/production.md, "Sizing a node").
+const OPERATOR_KIB_PER_VOLUME: f64 = 40.0;
 
 /// Options of the rig.
 #[derive(clap::Args)]
@@ -63,8 +68,10 @@ pub(crate) struct Arguments {
 /// Running processes, in the order in which they end.
 struct Rig<'a> {
     arguments: &'a Arguments,
-    _csi: Process,
+    csi: Process,
     operator: RefCell<Option<Process>>,
+    /// Peak memory of the operator that was killed.
+    killed_operator_mib: Cell<f64>,
     _daemons: Vec<Daemon>,
     _zone_is_silent: watch::Sender<bool>,
     /// Socket that all nodes advertise. It serves nothing.
@@ -84,6 +91,8 @@ pub(crate) fn run(arguments: &Arguments, json: bool) -> Result<()> {
         Part { name: "restart", measure: restart },
         Part { name: "status", measure: status },
         Part { name: "page", measure: page },
+        Part { name: "listing", measure: listing },
+        Part { name: "memory", measure: memory },
     ];
     lines::measure(&parts, &rig, "", json)
 }
@@ -115,7 +124,7 @@ fn idle(rig: &Rig<'_>) -> Result<Vec<Line>> {
 
 fn restart(rig: &Rig<'_>) -> Result<Vec<Line>> {
     let before = rig.apiserver.writes()?;
-    let (metrics, volumes) = (rig.start_operator()?, f64::from(rig.arguments.volumes + rig.arguments.added));
+    let (metrics, volumes) = (rig.start_operator()?, f64::from(rig.all_volumes()));
     until("the operator has reconciled all volumes", || {
         let (_, page) = basalt_http::get(metrics, "/metrics")?;
         let counts = series(&page, "basalt_operator_reconciles_total");
@@ -139,6 +148,7 @@ fn status(rig: &Rig<'_>) -> Result<Vec<Line>> {
 fn page(rig: &Rig<'_>) -> Result<Vec<Line>> {
     let (address, token, mut command) = (free_address()?, rig.folder.path().join("token"), rig.plugin("ui")?);
     command.arg(format!("--port={}", address.port())).arg("--token-file").arg(&token);
+    let watches = rig.apiserver.watches_of_volumes()?;
     let _server = start_listening(&mut command, &rig.folder.path().join("page.log"), address)?;
     let path = format!("/{}/", fs::read_to_string(token)?);
     let overview = || -> Result<()> {
@@ -148,9 +158,37 @@ fn page(rig: &Rig<'_>) -> Result<Vec<Line>> {
         Ok(())
     };
     until("the page shows the cluster", overview)?;
-    // The objects of Kubernetes arrive apart from the control plane's state.
-    thread::sleep(QUIET);
+    // The objects of Kubernetes arrive apart from the control plane's state. A watch follows its list.
+    until("the page has listed the Volumes", || {
+        ensure!(rig.apiserver.watches_of_volumes()? > watches, "the page has no watch of them");
+        Ok(())
+    })?;
     slowest("page: time of the overview", overview)
+}
+
+/// Measures the list that the attacher reads each minute. The bar is the attacher's timeout.
+fn listing(rig: &Rig<'_>) -> Result<Vec<Line>> {
+    let began = Instant::now();
+    let count = rig.runtime.block_on(count_volumes(&csi_socket(rig.folder.path())))?;
+    ensure!(count == rig.all_volumes() as usize, "the CSI controller lists {count} volumes");
+    let (seconds, detail) = (began.elapsed().as_secs_f64(), format!("{count} volumes"));
+    Ok(vec![Line::below("listing: time of all pages of `ListVolumes`", 60.0, seconds, "s", detail)])
+}
+
+fn memory(rig: &Rig<'_>) -> Result<Vec<Line>> {
+    let (before, after) = (rig.killed_operator_mib.get(), rig.operator_mib()?);
+    let bar = (REQUEST_MIB + f64::from(rig.all_volumes()) * OPERATOR_KIB_PER_VOLUME / 1024.0).round();
+    let detail = format!("{before:.0} before its restart, {after:.0} after it");
+    Ok(vec![
+        Line::below("memory: peak of the operator", bar, before.max(after), "MiB", detail),
+        Line::below(
+            "memory: peak of the CSI controller",
+            REQUEST_MIB,
+            peak_mib(&rig.csi)?,
+            "MiB",
+            String::new(),
+        ),
+    ])
 }
 
 impl<'a> Rig<'a> {
@@ -174,8 +212,9 @@ impl<'a> Rig<'a> {
             .arg(apiserver.kubeconfig());
         let rig = Self {
             arguments,
-            _csi: spdk::start_target(&mut command, &socket)?,
+            csi: spdk::start_target(&mut command, &socket)?,
             operator: RefCell::new(None),
+            killed_operator_mib: Cell::new(0.0),
             _daemons: daemons,
             _zone_is_silent: zone_is_silent,
             listener: TcpListener::bind("127.0.0.1:0")?,
@@ -191,12 +230,23 @@ impl<'a> Rig<'a> {
 
     /// Kills the operator if it runs, and starts one. Returns the address of its metrics.
     fn start_operator(&self) -> Result<SocketAddr> {
+        self.killed_operator_mib.set(self.operator_mib()?);
         drop(self.operator.take());
         let (mut command, metrics) = (Command::new(program("basalt-operator")?), free_address()?);
-        self.connect(&mut command).arg(format!("--metrics-listen={metrics}"));
+        // Without its namespace the sealing key is not stored, and each start would rewrite every status.
+        self.connect(&mut command).arg(format!("--metrics-listen={metrics}")).arg("--key-namespace=default");
         let process = start_listening(&mut command, &self.folder.path().join("operator.log"), metrics)?;
         *self.operator.borrow_mut() = Some(process);
         Ok(metrics)
+    }
+
+    /// Returns the peak memory of the running operator; 0 without one.
+    fn operator_mib(&self) -> Result<f64> {
+        self.operator.borrow().as_ref().map_or(Ok(0.0), peak_mib)
+    }
+
+    fn all_volumes(&self) -> u32 {
+        self.arguments.volumes + self.arguments.added
     }
 
     fn add_nodes(&self) -> Result<()> {
@@ -262,6 +312,10 @@ impl<'a> Rig<'a> {
 
 fn node_name(number: u32) -> String {
     format!("node-{number:04}")
+}
+
+fn peak_mib(process: &Process) -> Result<f64> {
+    memory_mib_of(&process.0.id().to_string(), "VmHWM:")
 }
 
 fn csi_socket(folder: &Path) -> PathBuf {

@@ -48,6 +48,15 @@ impl Apiserver {
         ensure!(writes.total() > 0.0, "apiserver_request_total has not counted the definitions");
         Ok(writes)
     }
+
+    /// Returns the number of open watches of all Volumes.
+    pub(super) fn watches_of_volumes(&self) -> Result<f64> {
+        let page = self.kubectl(&["get", "--raw=/metrics"])?;
+        let is_chosen = |labels: &str| {
+            ["resource", "scope", "verb"].map(|name| label(labels, name)) == ["volumes", "cluster", "WATCH"]
+        };
+        Ok(series(&page, "apiserver_longrunning_requests").filter(|it| is_chosen(it.0)).map(|it| it.1).sum())
+    }
 }
 
 impl Writes {

@@ -1,4 +1,4 @@
-//! Calls of the CSI controller, as external-provisioner makes them.
+//! Calls of the CSI controller, as external-provisioner and external-attacher make them.
 
 use std::ops::Range;
 use std::path::Path;
@@ -20,9 +20,26 @@ const VOLUME_BYTES: i64 = 1 << 30;
 
 /// Creates the thin volumes of three replicas that have these numbers. A call ends when its volume is ready.
 pub(super) async fn provision(socket: &Path, numbers: Range<u32>) -> Result<()> {
-    let client = ControllerClient::connect(format!("unix://{}", socket.display())).await?;
+    let client = connect(socket).await?;
     let calls = stream::iter(numbers).map(|number| create(client.clone(), number));
     calls.buffer_unordered(WORKERS).try_collect::<Vec<()>>().await.map(drop)
+}
+
+/// Lists all volumes, and returns their number. Like the attacher, the client takes answers of up to 4 MiB.
+pub(super) async fn count_volumes(socket: &Path) -> Result<usize> {
+    let (mut client, mut request, mut count) = (connect(socket).await?, v1::ListVolumesRequest::default(), 0);
+    loop {
+        let page = client.list_volumes(request.clone()).await?.into_inner();
+        count += page.entries.len();
+        if page.next_token.is_empty() {
+            return Ok(count);
+        }
+        request.starting_token = page.next_token;
+    }
+}
+
+async fn connect(socket: &Path) -> Result<ControllerClient<Channel>> {
+    Ok(ControllerClient::connect(format!("unix://{}", socket.display())).await?)
 }
 
 async fn create(mut client: ControllerClient<Channel>, number: u32) -> Result<()> {
