@@ -97,6 +97,7 @@ impl Daemon {
 
 fn report(revision: u64) -> node::NodeReport {
     node::NodeReport {
+        gone: Vec::new(),
         space: Default::default(),
         newer: Default::default(),
         blank_disks: [].into(),

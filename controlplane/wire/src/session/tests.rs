@@ -61,7 +61,7 @@ fn desired() -> DesiredNode {
         cores: Some(Cores::List(vec![0, 2])),
         listeners: vec![listener()],
         pools: vec![desired_pool(pool.clone())],
-        volumes: vec![volume, restored, snapshot],
+        volumes: vec![volume, restored, snapshot].into(),
         tombstones: vec![Tombstone {
             cluster,
             volume: id,

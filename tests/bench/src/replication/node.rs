@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use basalt_agent::nvme_tcp::{NvmeTcpExporter, NvmeTcpListeners};
 use basalt_agent::{Agent, AgentConfig, DiskOpener, LocalFuture, Ports, Reporter, StateStore, StoreError};
 use basalt_bdev::BlockDevice;
-use basalt_desired::{DesiredNode, KeyedReport};
+use basalt_desired::{DesiredNode, KeyedReport, NodeReport};
 use basalt_nvmf_target::{Target, TargetOptions};
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
 use basalt_reactor::{DiskError, Handle, ReactorOptions, ReactorThread};

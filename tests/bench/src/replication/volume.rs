@@ -299,7 +299,7 @@ fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
         cores: None,
         listeners: vec![Listener { transport: Transport::Tcp, bind: any_port, advertise: any_port }],
         pools: vec![pool],
-        volumes,
+        volumes: volumes.into(),
         tombstones: Vec::new(),
         trash: Vec::new(),
         reservations: None,

@@ -6,7 +6,9 @@ use crate::data::node::Node;
 use crate::run::Violation;
 use basalt_clock::{Instant, Random, SeededRandom};
 use basalt_core::{Hello, NODE_PROTOCOL};
-use basalt_desired::{Content, DataKey, Delta, DesiredNode, DesiredVolume, KeyedReport, NodeReport, Provision};
+use basalt_desired::{
+    Content, DataKey, Delta, DesiredNode, DesiredVolume, KeyedReport, NodeReport, Provision,
+};
 use basalt_model::{BootId, ClusterId, InstanceId, NodeName, Report, Revision, VolumeId};
 use basalt_wire::session::partial::{self, SentReports};
 use basalt_wire::session::{decode_desired, decode_report, encode_desired, encode_report};

@@ -127,7 +127,9 @@ impl World {
             }
             Some(ToNode::HeartbeatAck { .. }) => {}
             Some(ToNode::DataKeys { keys, .. }) => daemon.body.data_keys(keys),
-            Some(ToNode::Desired { desired, .. }) => return self.on_desired(number, DesiredNode::clone(&desired)),
+            Some(ToNode::Desired { desired, .. }) => {
+                return self.on_desired(number, DesiredNode::clone(&desired));
+            }
             Some(ToNode::DesiredDelta { delta, .. }) => {
                 let desired = Delta::clone(&delta).apply(daemon.desired.as_ref());
                 return self.on_desired(number, desired.expect("a delta fits the state before it"));

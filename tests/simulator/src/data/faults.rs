@@ -264,7 +264,7 @@ impl World {
             Some(snapshot) => snapshot,
             None => script.create(1 << 20),
         };
-        if let Some(volume) = script.desired.volumes.last_mut() {
+        if let Some(volume) = script.desired.volumes.iter_mut().last() {
             volume.provision = Provision::Expect;
         }
         self.phantoms.insert(id);

@@ -8,6 +8,7 @@ use basalt_clock::{Random, SeededRandom};
 use basalt_lvol::id::{ClusterId, Epoch, Generation, PurgeOrder, Revision, VolumeId};
 use basalt_lvol::layout::{DiskLayout, EXTENT_BYTES};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use uuid::Uuid;
 
 /// Name of a node's pool.
@@ -56,7 +57,7 @@ impl Script {
             revision: Revision { incarnation: 1, index: 1 },
             listeners: vec![Listener { transport: Transport::Tcp, bind: listener, advertise: listener }],
             pools: vec![pool],
-            volumes: Vec::new(),
+            volumes: Default::default(),
             tombstones: Vec::new(),
             trash: Vec::new(),
             reservations: None,
@@ -170,7 +171,7 @@ impl Script {
 
     /// Returns the desired state of a volume or snapshot.
     pub fn volume(&self, id: VolumeId) -> Option<&DesiredVolume> {
-        self.desired.volumes.iter().find(|volume| volume.id == id)
+        self.desired.volumes.iter().find(|volume| volume.id == id).map(Arc::as_ref)
     }
 
     /// Grows and renames a volume. Returns its new size if the desired state lists it at the moment.
@@ -201,7 +202,7 @@ impl Script {
     /// Moves a volume to the trash. Returns the desired state that restores it.
     pub fn trash(&mut self, id: VolumeId) -> Option<DesiredVolume> {
         let at = self.desired.volumes.iter().position(|volume| volume.id == id)?;
-        let mut volume = self.desired.volumes.remove(at);
+        let mut volume = Arc::unwrap_or_clone(self.desired.volumes.remove(at));
         volume.generation.0 += 1;
         self.changed();
         self.desired.trash.push(TrashedVolume {
@@ -244,7 +245,7 @@ impl Script {
         let at = self.desired.volumes.iter().position(|volume| volume.id == id)?;
         let forgotten = self.desired.volumes.remove(at);
         self.changed();
-        Some(forgotten)
+        Some(Arc::unwrap_or_clone(forgotten))
     }
 
     /// Lists a volume again that was omitted.

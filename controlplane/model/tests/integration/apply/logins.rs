@@ -88,7 +88,7 @@ fn a_login_ends_with_its_attachment_and_a_secret_when_it_is_removed() {
 
     played.attach_with(&[7, 8], |_| ()).unwrap();
     for n in 0..2 {
-        let hosts = played.state.desired(&node(n)).unwrap().volumes.remove(0).attached;
+        let hosts = played.state.desired(&node(n)).unwrap().volumes[0].attached.clone();
         assert_eq!((&hosts.logins[HOST], &hosts.secrets["db"]), (&login(), &secret("nqn.db")));
     }
     played.attach_with(&[8], |_| ()).unwrap();
@@ -128,7 +128,7 @@ fn only_a_socket_that_opens_gets_a_key() {
     played.attach_with(&[0, 1, 2], |_| ()).unwrap();
     assert_eq!([key_of(&played, 1), key_of(&played, 2)], [None, Some(key)]);
     assert_ne!(key_of(&played, 0).unwrap(), key);
-    let hosts = played.state.desired(&node(0)).unwrap().volumes.remove(0).attached;
+    let hosts = played.state.desired(&node(0)).unwrap().volumes[0].attached.clone();
     assert_eq!(hosts.logins["nqn.2026-01.example:2"].keys, [key]);
 }
 

@@ -273,8 +273,9 @@ impl Played {
         said.observed.as_mut().unwrap().unlisted.extend(other.map(found));
         let seen = said.observed.as_mut().unwrap().pools.get_mut(&pool()).unwrap();
         seen.block_size = self.blocks.get(usize::from(n)).copied();
-        let own = |order| Some(self.mib_of(order)? - self.shared.get(&order.name).unwrap_or(&0));
-        seen.used = Bytes(desired.volumes.iter().filter_map(own).sum::<u64>() << 20);
+        let own =
+            |order: &DesiredVolume| Some(self.mib_of(order)? - self.shared.get(&order.name).unwrap_or(&0));
+        seen.used = Bytes(desired.volumes.iter().filter_map(|order| own(order)).sum::<u64>() << 20);
         let empty = PoolObserved { id: Some(PoolId::from_random(9)), used: Bytes(0), ..seen.clone() };
         desired.pools.iter().for_each(|wanted| (self.pool_quirk)(n, wanted, seen));
         let others = self.state.nodes()[&node(n)].spec.pools.keys().filter(|name| **name != pool());
