@@ -30,7 +30,7 @@ static PLAIN: LazyLock<Vec<Arc<ReplicaReport>>> = LazyLock::new(|| {
 
 /// A [`ReplicaReport`] that is cheap to hold and to clone. A change copies it if it is shared.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(from = "ReplicaReport")]
+#[serde(from = "basalt_desired::ReplicaReport")]
 pub struct SharedReport(Arc<ReplicaReport>);
 
 impl From<ReplicaReport> for SharedReport {

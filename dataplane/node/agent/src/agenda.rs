@@ -1,8 +1,9 @@
 //! Choice of the entries that a pass visits (docs/decisions/0350-keyed-passes.md).
 //!
 //! A keyed pass leaves out an entry only if the entry is steady and has no mark. Each change of its desired
-//! state marks it. A steady entry is in service as desired, and waits for nothing. Any other entry is visited in every
-//! pass, so an entry that waits for a snapshot, a copy, a layer or a fence needs no wake-up of its own.
+//! state marks it. A steady entry is in service as desired, and waits for nothing. Any other entry is
+//! visited in every pass, so an entry that waits for a snapshot, a copy, a layer or a fence needs no
+//! wake-up of its own.
 //!
 //! A fault of a pool, or a job of a pool or listener, may concern any entry. Passes are whole while that
 //! lasts, and once more after it.

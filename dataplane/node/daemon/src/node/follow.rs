@@ -24,8 +24,8 @@ const SAVE_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_max_delay(Duration::from_millis(2500))
     .with_jitter()
     .without_max_times();
-/// Interval of the counts of pools and mirrors. They walk over all entries, so on a large node it is a multiple
-/// of their own length, up to a limit.
+/// Interval of the counts of pools and mirrors. They walk over all entries, so on a large node it is a
+/// multiple of their own length, up to a limit.
 const USAGE_INTERVAL: Duration = Duration::from_secs(2);
 const USAGE_PAUSE_FACTOR: u32 = 4000;
 const USAGE_INTERVAL_MAX: Duration = Duration::from_secs(10);
