@@ -9,6 +9,7 @@ use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::time::Duration;
 
 use basalt_bdev::{BlockDevice, BlockSize};
 use basalt_clock::{Instant, mark, planted};
@@ -93,11 +94,16 @@ impl Replicas {
 
     /// Epoch of a target on another node that has stopped asking the replica for leases.
     pub(super) fn silent_target(&self, id: VolumeId) -> Option<Epoch> {
-        let (epoch, from) = self.member(id)?.silent_from()?;
-        (from <= self.node.handle.now()).then_some(epoch)
+        self.target_silent_for(id, Call::LEASE)
     }
 
-    /// The same, but only once this process has itself been running during the silence.
+    /// The same for a silence of another length.
+    pub(super) fn target_silent_for(&self, id: VolumeId, time: Duration) -> Option<Epoch> {
+        let (epoch, from) = self.member(id)?.silent_from()?;
+        (from + time <= self.node.handle.now() + Call::LEASE).then_some(epoch)
+    }
+
+    /// The same for a whole lease, but only once this process has itself been running during the silence.
     pub(super) fn confirmed_silent_target(&self, id: VolumeId) -> Option<Epoch> {
         let (epoch, from) = self.member(id)?.silent_from()?;
         self.silence.confirms(from).then_some(epoch)

@@ -21,6 +21,10 @@ use super::spec::ReplicaSpec;
 /// Time after which a verdict lapses. It outlasts the takeovers of all volumes of a node.
 const VERDICT_LASTS: Duration = Duration::from_secs(10);
 
+/// Time without a renewal after which this node is a witness. It is shorter than a lease, because the standby
+/// whose report has moved the target may have missed one renewal more.
+const SILENCE_MIN: Duration = Call::LEASE.checked_div(2).unwrap();
+
 type Dial = LocalFuture<Result<Rc<dyn Link>, CallError>>;
 
 /// Verdicts of this node on its peers.
@@ -62,7 +66,7 @@ impl Verdicts {
     ) {
         let now = self.handle.now();
         let deposed = |spec: ReplicaSpec<'_>| {
-            let silent = replicas.silent_target(spec.volume.id)?;
+            let silent = replicas.target_silent_for(spec.volume.id, SILENCE_MIN)?;
             let node = paths.get(&spec.volume.id)?.with_spec(|former| {
                 former.target_node().filter(|_| former.volume.epoch == silent).map(str::to_owned)
             })?;
@@ -74,7 +78,7 @@ impl Verdicts {
                 let local = replicas.member(spec.volume.id)?;
                 local.member.heard(spec.volume.epoch)
             };
-            paths.values().filter_map(|path| path.with_spec(heard)).any(|at| now < at + Call::LEASE)
+            paths.values().filter_map(|path| path.with_spec(heard)).any(|at| now < at + SILENCE_MIN)
         };
         let epochs = || -> BTreeMap<VolumeId, Epoch> {
             ReplicaSpec::of_volumes(desired.volumes.iter())
