@@ -33,8 +33,9 @@ const TICK: Duration = Duration::from_millis(100);
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
 /// Turns in which an idle connection is still polled; after that its socket's readiness is awaited.
 const IDLE_TURNS: u32 = 64;
-/// Interval of the checks of a link's idle queues. A node has thousands, and their only timeout is long.
-const LINK_TICK: Duration = Duration::from_secs(3);
+/// Interval of the checks of a link's idle queues, which also find the growth of a replica. A node has
+/// thousands of such queues.
+const LINK_TICK: Duration = Duration::from_secs(1);
 
 /// Listeners, connections and device channels of one reactor.
 pub(super) struct Worker {
