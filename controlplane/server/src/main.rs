@@ -38,6 +38,11 @@ use clap::Parser;
 
 use crate::{config::Settings, run::Failure};
 
+/// A member frees on one thread what another has decoded. glibc's `malloc` takes a third of the CPU time for
+/// that, and each of its arenas keeps the memory of a burst.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// One member of Basalt's control plane
 #[derive(Debug, Parser)]
 #[command(name = "basalt-control", version)]
