@@ -51,6 +51,11 @@ pub struct SnapshotHeader {
 }
 
 impl SnapshotHeader {
+    /// Returns the header of a snapshot that has no state yet.
+    fn blank(index: u64, term: u64, membership: Membership) -> Self {
+        Self { index, term, membership, offset: 0, length: 0, crc: 0 }
+    }
+
     fn file(&self) -> String {
         format!("{PREFIX}{:016x}-{:016x}", self.index, self.term)
     }
@@ -280,7 +285,7 @@ pub(super) fn begin<D: Disk>(
     term: u64,
     membership: Membership,
 ) -> Result<PendingSnapshot<D::File>, LogError> {
-    let header = SnapshotHeader { index, term, membership, offset: 0, length: 0, crc: 0 };
+    let header = SnapshotHeader::blank(index, term, membership);
     let file = create_temporary(disk, &header.file())?;
     Ok(PendingSnapshot { header, file })
 }
@@ -292,7 +297,7 @@ pub(super) fn begin_receiving<D: Disk>(
     term: u64,
     membership: Membership,
 ) -> Result<ReceivedSnapshot<D::File>, LogError> {
-    let header = SnapshotHeader { index, term, membership, offset: 0, length: 0, crc: 0 };
+    let header = SnapshotHeader::blank(index, term, membership);
     let writer = StateWriter::new(&header, create_temporary(disk, RECEIVED)?)?;
     Ok(ReceivedSnapshot { header, writer })
 }
