@@ -141,8 +141,8 @@ struct Batch {
     departures: BTreeMap<Placement, Bytes>,
     /// Number of targets that this batch assigns to each node.
     targets: BTreeMap<NodeName, u32>,
-    /// Cache of the answers to whether a node still renews leases.
-    renewing: BTreeMap<NodeName, bool>,
+    /// Cache of the number of leases that each node still renews.
+    renewing: BTreeMap<NodeName, usize>,
     /// Cache of the number of zones, by label.
     zones: BTreeMap<String, usize>,
     /// Number of searches for a pool in this batch.

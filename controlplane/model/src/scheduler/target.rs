@@ -42,6 +42,8 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(20);
 const SILENT_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limit of the back-off of the timeouts for hung and stuck targets. A slow node gets it at once.
 const TIMEOUT_MAX: Duration = Duration::from_secs(40);
+/// Longest time for a takeover that no host waits for, while its node finishes others.
+const QUEUED_MAX: Duration = Duration::from_secs(300);
 /// Interval of the checks whether a slow node still renews leases.
 const SLOW_RECHECK: Duration = Duration::from_millis(500);
 /// Initial and longest delay of a new epoch after one that ended early.
@@ -184,9 +186,10 @@ impl<'a> Review<'a> {
         // A new epoch would be more work for a node that is only slow, and for its peers. But hosts that a
         // mirror has stopped serving must not wait for it.
         let stalls_hosts = phase == Some(MirrorPhase::Serving) && target.hosts().next().is_some();
-        if (hung || stuck) && !stalls_hosts && self.renews_leases(node) {
+        if (hung || stuck) && !stalls_hosts && self.renewed_leases(node) > 0 {
             let condition = if hung { Condition::Silent(epoch) } else { Condition::Fencing(epoch) };
-            if !self.notes.timers.lasted(condition, TIMEOUT_MAX) {
+            let is_queued = stuck && self.is_queued(epoch, node);
+            if !self.notes.timers.lasted(condition, if is_queued { QUEUED_MAX } else { TIMEOUT_MAX }) {
                 self.notes.timers.wake_in(SLOW_RECHECK);
                 return None;
             }
@@ -207,10 +210,19 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Returns true if a node serves any volume of which a responsive standby is still asked for leases.
-    fn renews_leases(&mut self, node: &NodeName) -> bool {
+    /// Returns true if no host waits for a takeover, and its node has lately finished others. A starved node
+    /// opens the links of many new volumes in turn.
+    fn is_queued(&mut self, epoch: Epoch, node: &NodeName) -> bool {
+        let stagnant = Condition::Stagnant(epoch, self.renewed_leases(node));
+        let has_hosts = self.replication.replicas.iter().any(|replica| replica.hosts().next().is_some());
+        !has_hosts && !self.notes.timers.lasted(stagnant, TAKEOVER_TIMEOUT)
+    }
+
+    /// Returns the number of volumes that a node serves, and of which a responsive standby is still asked for
+    /// leases.
+    fn renewed_leases(&mut self, node: &NodeName) -> usize {
         let (state, responsive) = (self.state, self.responsive);
-        let renews = |volume: &Volume| {
+        let renews = |volume: &&Volume| {
             let Some(set) = volume.replication.as_ref().filter(|set| set.serves(volume.epoch)) else {
                 return false;
             };
@@ -221,7 +233,11 @@ impl<'a> Review<'a> {
             };
             set.target_replica().map(Replica::node) == Some(node) && set.online_members().any(hears)
         };
-        *self.batch.renewing.entry(node.clone()).or_insert_with(|| state.volumes_on(node).any(renews))
+        *self
+            .batch
+            .renewing
+            .entry(node.clone())
+            .or_insert_with(|| state.volumes_on(node).filter(renews).count())
     }
 
     /// Returns the next target for a takeover that waits for a silent replica: that replica itself, if it is

@@ -139,6 +139,36 @@ fn a_successor_that_stays_in_its_takeover_is_replaced() {
 }
 
 #[test]
+fn a_takeover_without_hosts_waits_while_its_node_finishes_others() {
+    for (has_host, seconds) in [(false, 80), (true, 40)] {
+        let mut played = Played::serving(3, 3);
+        played.create(1, replicated(3)).unwrap();
+        let change = VolumeChange { size: Some(Bytes(16 << 20)), ..VolumeChange::default() };
+        played.ask(Mutation::UpdateVolume { name: name(0), uid: None, change }).unwrap();
+        played.ask(Mutation::MoveTarget { name: name(1), to: Some(node(1)) }).unwrap();
+        played.deviate(move |n, seen| {
+            if seen.size == Bytes(16 << 20) {
+                seen.replica.as_mut().unwrap().hosts.extend(has_host.then(|| "nqn.host".to_owned()));
+                mirror(seen).filter(|_| n == 1).into_iter().for_each(|it| it.phase = MirrorPhase::Fencing);
+            }
+        });
+        played.ask(Mutation::MoveTarget { name: name(0), to: Some(node(1)) }).unwrap();
+        let (epoch, mut waited) = (played.volume().epoch, 0);
+        while played.volume().epoch == epoch {
+            // The node finishes another takeover every 15 s, for a minute.
+            if let step @ (15 | 30 | 45 | 60) = waited {
+                played.create(step, replicated(3)).unwrap();
+                played.ask(Mutation::MoveTarget { name: name(step), to: Some(node(1)) }).unwrap();
+            }
+            played.pass(1);
+            waited += 1;
+        }
+        assert!((seconds..=seconds + 1).contains(&waited), "{waited}");
+        assert_eq!(played.cause(), "TakeoverStuck");
+    }
+}
+
+#[test]
 fn a_restarted_target_gets_an_epoch_at_once_and_further_ones_with_a_back_off() {
     let mut played = Played::serving(3, 3);
     let before = played.volume().epoch.counter;
