@@ -75,10 +75,10 @@ impl LocalMember {
         Rc::new(LayeredMember { member: self.member.clone(), stack: self.stack.clone() })
     }
 
-    /// Epoch of the expected target, and the time from which it counts as silent.
-    fn silent_from(&self) -> Option<(Epoch, Instant)> {
+    /// Epoch of the expected target, and the time since which it has not been heard.
+    fn last_heard(&self) -> Option<(Epoch, Instant)> {
         let (epoch, since) = self.expected?;
-        Some((epoch, self.member.heard(epoch).map_or(since, |heard| heard.max(since)) + Call::LEASE))
+        Some((epoch, self.member.heard(epoch).map_or(since, |heard| heard.max(since))))
     }
 }
 
@@ -99,14 +99,14 @@ impl Replicas {
 
     /// The same for a silence of another length.
     pub(super) fn target_silent_for(&self, id: VolumeId, time: Duration) -> Option<Epoch> {
-        let (epoch, from) = self.member(id)?.silent_from()?;
-        (from + time <= self.node.handle.now() + Call::LEASE).then_some(epoch)
+        let (epoch, heard) = self.member(id)?.last_heard()?;
+        (heard + time <= self.node.handle.now()).then_some(epoch)
     }
 
     /// The same for a whole lease, but only once this process has itself been running during the silence.
     pub(super) fn confirmed_silent_target(&self, id: VolumeId) -> Option<Epoch> {
-        let (epoch, from) = self.member(id)?.silent_from()?;
-        self.silence.confirms(from).then_some(epoch)
+        let (epoch, heard) = self.member(id)?.last_heard()?;
+        self.silence.confirms(heard + Call::LEASE).then_some(epoch)
     }
 
     /// Finds or creates the replica of a volume, and runs its member. Returns `None` while it waits for a
@@ -316,7 +316,7 @@ impl Replicas {
         self.silence.tick(now);
         let (mut first, mut expects) = (now + Call::LEASE, false);
         for (id, local) in self.members.borrow().iter() {
-            let Some((_, from)) = local.silent_from() else { continue };
+            let Some(from) = local.last_heard().map(|(_, heard)| heard + Call::LEASE) else { continue };
             expects = true;
             if !self.silence.confirms(from) {
                 first = first.min(from);
