@@ -20,6 +20,7 @@ pub(crate) fn decode_hello(hello: &proto::NodeHello, revision: u64) -> Result<He
         version_max: hello.version_max,
         features: hello.features.iter().cloned().collect(),
         revision: Revision(revision),
+        is_urgent: hello.urgent,
     })
 }
 

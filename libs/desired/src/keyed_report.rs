@@ -4,6 +4,7 @@
 //! A reader remembers only the version that it has seen, and asks for what has changed since.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
 
 use basalt_ids::VolumeId;
 
@@ -163,6 +164,27 @@ impl KeyedReport {
             report: self.with(self.changed_since(version)),
             gone: self.gone_since(version).map(|(_, id)| id).collect(),
         })
+    }
+
+    /// Adds up to `count` entries to a partial report, whether they have changed or not: the first ones with
+    /// an id above `after`. Returns the last of their ids, or `None` if no entry is left.
+    pub fn repeat(
+        &self,
+        partial: &mut NodeReport,
+        after: Option<VolumeId>,
+        count: usize,
+    ) -> Option<VolumeId> {
+        let mut later =
+            self.entries.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let mut last = None;
+        for (id, Entry { report, space, .. }) in later.by_ref().take(count) {
+            if partial.volumes.iter().all(|it| it.id != *id) {
+                partial.space.extend(space.map(|space| (*id, space)));
+                partial.volumes.push(report.clone());
+            }
+            last = Some(*id);
+        }
+        later.next().and(last)
     }
 
     fn with<'a>(&self, entries: impl Iterator<Item = &'a Entry>) -> NodeReport {

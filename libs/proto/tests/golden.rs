@@ -28,6 +28,7 @@ fn node_hello() {
             instance_id: "i".into(),
             boot_id: "b".into(),
             software_version: "0.1.0".into(),
+            urgent: false,
         })),
     };
     golden(&message, "080310ac021a1b0a026e31120163180120022a01663201693a01624205302e312e30");

@@ -113,6 +113,7 @@ impl Cluster {
                 version_max: NODE_PROTOCOL.1,
                 features: BTreeSet::new(),
                 revision: Revision(0),
+                is_urgent: false,
             };
             cluster.daemons.insert(SessionId(number.into()), hello.node.clone());
             cluster.leader.node_message(SessionId(number.into()), NodeMessage::Hello(hello));

@@ -39,6 +39,8 @@ pub struct Hello {
     pub features: BTreeSet<String>,
     /// The highest revision that it has seen.
     pub revision: Revision,
+    /// True if a failover or a change of an in-sync set waits for its report.
+    pub is_urgent: bool,
 }
 
 /// Message to a daemon.

@@ -42,7 +42,7 @@ impl<D: Disk> Member<D> {
         true
     }
 
-    /// Welcomes the daemons that wait, as far as there is room. Those that have missed a change go first.
+    /// Welcomes the daemons that wait, as far as there is room, in the order of their [`rank`].
     ///
     /// A daemon that waits too long dials again, so no node counts as absent meanwhile.
     pub(super) fn welcome_waiting(&mut self) {
@@ -52,7 +52,7 @@ impl<D: Disk> Member<D> {
         for id in &sessions.unwelcomed {
             let Some(session) = sessions.sessions.get_mut(id) else { continue };
             session.last_heard = now;
-            waiting.push((is_current(&self.state, &session.hello), *id));
+            waiting.push((rank(&self.state, &session.hello), *id));
         }
         if !waiting.is_empty() {
             sessions.absent.clear();
@@ -77,8 +77,8 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Renews the budget for first desired states, and spends it on the sessions that wait. Daemons that have
-    /// missed a change go first, since it may be a failover. The wait does not count as a node's absence.
+    /// Renews the budget for first desired states, and spends it on the sessions that wait, in the order of
+    /// their [`rank`]. The wait does not count as a node's absence.
     ///
     /// Sessions that were admitted and not yet reconciled keep their part of the budget.
     pub(super) fn admit_waiting(&mut self) {
@@ -88,7 +88,7 @@ impl<D: Disk> Member<D> {
         for (id, is_admitted) in &sessions.waiting {
             let Some(hello) = sessions.sessions.get(id).map(|session| &session.hello) else { continue };
             sessions.absent.remove(&hello.node);
-            waiting.push((!is_admitted, is_current(&self.state, hello), *id, &hello.node));
+            waiting.push((!is_admitted, rank(&self.state, hello), *id, &hello.node));
         }
         waiting.sort_unstable();
         for (.., id, node) in waiting {
@@ -130,7 +130,8 @@ impl<D: Disk> Member<D> {
     }
 }
 
-/// Returns true if a daemon has missed no change of its desired state.
-fn is_current(state: &State, hello: &Hello) -> bool {
-    state.nodes().get(&hello.node).is_some_and(|node| hello.revision >= node.desired)
+/// Returns a daemon's place in the queues of a new leader; the lowest goes first. Those are the daemons whose
+/// hosts wait, and then those that have missed a change of their desired state, since it may be a failover.
+fn rank(state: &State, hello: &Hello) -> (bool, bool) {
+    (!hello.is_urgent, state.nodes().get(&hello.node).is_some_and(|node| hello.revision >= node.desired))
 }

@@ -63,6 +63,7 @@ fn daemons_are_admitted_by_a_budget_and_urgent_ones_first() {
     for number in 0..NODES {
         let NodeMessage::Hello(mut hello) = hello(&format!("n{number}"), number.into()) else { panic!() };
         hello.revision = if number == NODES - 1 { Revision(0) } else { revision };
+        hello.is_urgent = number == NODES / 2;
         world.say(1, number, NodeMessage::Hello(hello));
     }
     let (mut order, mut welcomes) = (Vec::new(), 0);
@@ -80,7 +81,7 @@ fn daemons_are_admitted_by_a_budget_and_urgent_ones_first() {
         assert!(order.len() <= before + 1 && welcomes <= before + 1, "{welcomes}, {order:?}");
         assert!(world.members[&1].state().nodes().values().all(|node| node.liveness.is_live()));
     }
-    assert_eq!((order.len() as u64, &order[..3]), (NODES, &[0, NODES - 1, 1][..]));
+    assert_eq!((order.len() as u64, &order[..4]), (NODES, &[0, NODES / 2, NODES - 1, 1][..]));
 }
 
 #[allow(clippy::print_stdout, reason = "the table is for people")]

@@ -53,6 +53,7 @@ impl Daemon {
             instance_id: instance.into(),
             boot_id: INSTANCE.into(),
             software_version: "test".into(),
+            urgent: false,
         };
         let daemon = Self {
             out,

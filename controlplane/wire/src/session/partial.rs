@@ -10,9 +10,12 @@ use super::encode_report;
 
 /// Feature in the welcome of a leader that merges partial reports. Any other would take them for whole ones.
 pub const FEATURE: &str = "partial-reports";
-/// Heartbeats after a partial report until a whole one is due. The leader drops the entries of volumes that
-/// it does not place on the node, and may place one there again.
-pub const WHOLE_AFTER_HEARTBEATS: u32 = 60;
+/// Heartbeats after a partial report until unchanged entries are sent again. The leader drops the entries of
+/// volumes that it does not place on the node, and may place one there again.
+pub const REPEAT_AFTER_HEARTBEATS: u32 = 60;
+/// Most entries that are sent again at a time. A larger node takes its entries in turn: the whole reports of
+/// 500 such nodes would keep a leader busy.
+pub const REPEATED_MAX: usize = 64;
 
 /// Memory of the reports that a daemon has sent in one session.
 #[derive(Debug)]
@@ -20,8 +23,10 @@ pub struct SentReports {
     leader_merges: bool,
     /// Version of the report that was sent last; `None` if the next one must be whole.
     version: Option<u64>,
-    /// Heartbeats since the first partial report that no whole one has followed.
+    /// Heartbeats since the first partial report that no repetition has followed.
     heartbeats: Option<u32>,
+    /// Id of the entry that was repeated last.
+    repeated: Option<VolumeId>,
 }
 
 /// Report that is about to be sent.
@@ -38,30 +43,31 @@ impl SentReports {
     #[must_use]
     pub fn new(features: &[String]) -> Self {
         let leader_merges = features.iter().any(|feature| feature == FEATURE);
-        Self { leader_merges, version: None, heartbeats: None }
+        Self { leader_merges, version: None, heartbeats: None, repeated: None }
     }
 
     /// Returns the part of a report that the leader needs. The caller must send it, or end the session.
     #[must_use]
     pub fn prepare(&mut self, report: &KeyedReport) -> Outgoing {
-        let sent = self.version.replace(report.version()).filter(|_| self.leader_merges);
-        if let Some(PartialReport { report, gone }) = sent.and_then(|version| report.since(version)) {
+        let is_due = self.heartbeats.take_if(|count| *count >= REPEAT_AFTER_HEARTBEATS).is_some();
+        let is_partial = self.leader_merges && !(is_due && report.volume_count() <= REPEATED_MAX);
+        let sent = self.version.replace(report.version()).filter(|_| is_partial);
+        if let Some(PartialReport { report: mut partial, gone }) = sent.and_then(|it| report.since(it)) {
+            if is_due {
+                self.repeated = report.repeat(&mut partial, self.repeated, REPEATED_MAX);
+            }
             self.heartbeats = self.heartbeats.or(Some(0));
-            return Outgoing { report, gone: Some(gone) };
+            return Outgoing { report: partial, gone: Some(gone) };
         }
         self.heartbeats = None;
         Outgoing { report: report.whole(), gone: None }
     }
 
-    /// Counts a heartbeat. Returns true if a report is due although nothing has changed; it will be whole.
+    /// Counts a heartbeat. Returns true if a report is due although nothing has changed.
     #[must_use]
     pub fn count_heartbeat(&mut self) -> bool {
         self.heartbeats = self.heartbeats.map(|count| count + 1);
-        let is_due = self.heartbeats == Some(WHOLE_AFTER_HEARTBEATS);
-        if is_due {
-            (self.version, self.heartbeats) = (None, None);
-        }
-        is_due
+        self.heartbeats == Some(REPEAT_AFTER_HEARTBEATS)
     }
 }
 
@@ -157,6 +163,17 @@ mod tests {
         let mut sent = SentReports::new(&[]);
         for _ in 0..2 {
             assert_eq!(send(&mut sent, &report(1..10)), (true, 9, 9, 0));
+        }
+    }
+
+    #[test]
+    fn a_large_node_repeats_its_entries_in_turn() {
+        let (mut sent, report) = (session(), report(0..150));
+        assert!(send(&mut sent, &report).0);
+        assert_eq!(send(&mut sent, &report), (false, 0, 0, 0));
+        for count in [64, 64, 22, 64] {
+            assert_eq!((0..REPEAT_AFTER_HEARTBEATS).filter(|_| sent.count_heartbeat()).count(), 1);
+            assert_eq!(send(&mut sent, &report), (false, count, count, 0));
         }
     }
 

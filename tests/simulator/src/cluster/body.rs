@@ -112,6 +112,7 @@ impl NodeBody for AgentBody {
             version_max: NODE_PROTOCOL.1,
             features: [Delta::FEATURE.to_owned()].into(),
             revision: Revision(self.link.seen.get()),
+            is_urgent: self.keyed.is_urgent(),
         }
     }
 

@@ -280,6 +280,7 @@ impl NodeBody for StandIn {
             version_max: NODE_PROTOCOL.1,
             features: BTreeSet::new(),
             revision: self.seen,
+            is_urgent: false,
         }
     }
 

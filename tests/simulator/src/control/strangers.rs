@@ -38,6 +38,7 @@ impl World {
             version_max: NODE_PROTOCOL.1,
             features: BTreeSet::new(),
             revision: Revision(0),
+            is_urgent: false,
         };
         self.sessions += 1;
         let session = SessionId(self.sessions);

@@ -335,6 +335,7 @@ pub fn hello(node: &str, instance: u128) -> NodeMessage {
         version_max: NODE_PROTOCOL.1,
         features: BTreeSet::new(),
         revision: Revision(0),
+        is_urgent: false,
     })
 }
 

@@ -124,6 +124,18 @@ impl SessionEnds {
     fn is_urgent(&self) -> bool {
         self.report.borrow().as_ref().is_some_and(KeyedReport::is_urgent)
     }
+
+    /// Resolves when a report becomes urgent; never if the present one is.
+    fn becomes_urgent(&self) -> impl Future<Output = ()> + use<> {
+        let (was_urgent, mut reports) = (self.is_urgent(), self.report.clone());
+        async move {
+            let is_urgent =
+                |report: &Option<KeyedReport>| report.as_ref().is_some_and(KeyedReport::is_urgent);
+            if was_urgent || reports.wait_for(is_urgent).await.is_err() {
+                pending::<()>().await;
+            }
+        }
+    }
 }
 
 /// Reason why a session ended.
@@ -159,6 +171,10 @@ enum SessionEnd {
 }
 
 impl SessionEnd {
+    fn silent(endpoint: &str, after: Duration) -> Self {
+        Self::Silent { endpoint: endpoint.to_owned(), after_ms: after.as_millis() }
+    }
+
     /// True if this also happens while a healthy cluster starts, or changes its leader.
     fn may_pass(&self) -> bool {
         !matches!(
@@ -220,7 +236,16 @@ pub(crate) async fn run(config: SessionConfig, mut store: IdentityFile, mut ends
         let began = Instant::now();
         let shortened = ends.is_urgent() && (timeouts / endpoints.len()).is_multiple_of(2);
         let limit = if shortened { URGENT_OPEN_TIMEOUT } else { Duration::MAX };
-        let end = match timeout(limit, open(&config, &endpoint, &mut store, &mut ends)).await {
+        let urgency = ends.becomes_urgent();
+        let opened = tokio::select! {
+            opened = timeout(limit, open(&config, &endpoint, &mut store, &mut ends)) => opened,
+            // A new leader may keep the daemon waiting. Another hello moves it to the front.
+            () = urgency => {
+                hint = hinted.then_some(endpoint);
+                continue;
+            }
+        };
+        let end = match opened {
             Ok(Ok((mut stream, welcome))) => {
                 timeouts = 0;
                 // A leader that is lost is dialled last.
@@ -233,15 +258,11 @@ pub(crate) async fn run(config: SessionConfig, mut store: IdentityFile, mut ends
             }
             // Only a member that recovers the cluster has no sessions at all.
             Ok(Err(SessionEnd::Broken { source, .. })) if source.code() == tonic::Code::Unimplemented => {
-                match timeout(OFFER_TIMEOUT, offer(&config, &endpoint, &ends)).await {
-                    Ok(Err(end)) => end,
-                    Err(_) => {
-                        SessionEnd::Silent { endpoint: endpoint.clone(), after_ms: OFFER_TIMEOUT.as_millis() }
-                    }
-                }
+                let offered = timeout(OFFER_TIMEOUT, offer(&config, &endpoint, &ends)).await;
+                offered.map_or_else(|_| SessionEnd::silent(&endpoint, OFFER_TIMEOUT), |Err(end)| end)
             }
             Ok(Err(end)) => end,
-            Err(_) => SessionEnd::Silent { endpoint: endpoint.clone(), after_ms: limit.as_millis() },
+            Err(_) => SessionEnd::silent(&endpoint, limit),
         };
         timeouts += usize::from(matches!(end, SessionEnd::Silent { .. }));
         if began.elapsed() > SESSION_HOLDS {
@@ -293,14 +314,14 @@ async fn open(
         sequence: 0,
         term: 0,
     };
-    stream.send(ends, FromNode::Hello(hello(config, store))).await?;
+    stream.send(ends, FromNode::Hello(hello(config, store, ends.is_urgent()))).await?;
     let mut client = NodeSessionClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let request = request(config, endpoint, ReceiverStream::new(to_send))?;
     let opened = timeout(WELCOME_TIMEOUT, client.session(request))
         .await
-        .map_err(|_| SessionEnd::Silent { endpoint: named(), after_ms: WELCOME_TIMEOUT.as_millis() })?
+        .map_err(|_| SessionEnd::silent(endpoint, WELCOME_TIMEOUT))?
         .map_err(|source| SessionEnd::Broken { endpoint: named(), source: Box::new(source) })?;
     stream.incoming = Some(opened.into_inner());
     let welcome = stream.welcome(store).await?;
@@ -320,7 +341,7 @@ async fn dial(config: &SessionConfig, endpoint: &str) -> Result<Channel, Session
     let connector = Connector::new(config.security.clone());
     timeout(DIAL_TIMEOUT, dialled.connect_with_connector(connector))
         .await
-        .map_err(|_| SessionEnd::Silent { endpoint: named(), after_ms: DIAL_TIMEOUT.as_millis() })?
+        .map_err(|_| SessionEnd::silent(endpoint, DIAL_TIMEOUT))?
         .map_err(|source| SessionEnd::Dial { endpoint: named(), source })
 }
 
@@ -366,7 +387,7 @@ fn silence_timeout(welcome: &Welcome, urgent: bool) -> Duration {
     if urgent { usual.min(shortened) } else { usual }
 }
 
-fn hello(config: &SessionConfig, store: &IdentityFile) -> NodeHello {
+fn hello(config: &SessionConfig, store: &IdentityFile, urgent: bool) -> NodeHello {
     NodeHello {
         node_name: config.node_name.clone(),
         cluster_id: store.cluster_id().unwrap_or_default().to_owned(),
@@ -376,6 +397,7 @@ fn hello(config: &SessionConfig, store: &IdentityFile) -> NodeHello {
         instance_id: store.instance_id().to_string(),
         boot_id: config.boot_id.clone(),
         software_version: env!("CARGO_PKG_VERSION").to_owned(),
+        urgent,
     }
 }
 
@@ -398,7 +420,7 @@ impl Stream {
         let endpoint = || self.endpoint.clone();
         timeout(SEND_TIMEOUT, self.outgoing.send(message))
             .await
-            .map_err(|_| SessionEnd::Silent { endpoint: endpoint(), after_ms: SEND_TIMEOUT.as_millis() })?
+            .map_err(|_| SessionEnd::silent(&self.endpoint, SEND_TIMEOUT))?
             .map_err(|_| SessionEnd::Closed { endpoint: endpoint() })
     }
 
@@ -418,10 +440,9 @@ impl Stream {
     }
 
     async fn welcome(&mut self, store: &IdentityFile) -> Result<Welcome, SessionEnd> {
-        let message = timeout(WELCOME_TIMEOUT, self.receive()).await.map_err(|_| SessionEnd::Silent {
-            endpoint: self.endpoint.clone(),
-            after_ms: WELCOME_TIMEOUT.as_millis(),
-        })??;
+        let message = timeout(WELCOME_TIMEOUT, self.receive())
+            .await
+            .map_err(|_| SessionEnd::silent(&self.endpoint, WELCOME_TIMEOUT))??;
         match message.body {
             Some(FromControl::Welcome(welcome)) => {
                 if store.cluster_id().is_some_and(|bound| bound != welcome.cluster_id) {
@@ -486,10 +507,7 @@ impl Stream {
                     }
                 }
                 () = tokio::time::sleep_until(heard + silence_timeout) => {
-                    return Err(SessionEnd::Silent {
-                        endpoint: self.endpoint.clone(),
-                        after_ms: silence_timeout.as_millis(),
-                    });
+                    return Err(SessionEnd::silent(&self.endpoint, silence_timeout));
                 }
             }
         }

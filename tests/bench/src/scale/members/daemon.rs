@@ -15,7 +15,7 @@ use basalt_proto::node::node_message::Body as FromNode;
 use basalt_proto::node::node_session_client::NodeSessionClient;
 use basalt_proto::node::{ControlMessage, Heartbeat, NodeHello, NodeMessage, NodeReport, Welcome};
 use basalt_proto::{NODE_PROTOCOL_VERSION_MAX, NODE_PROTOCOL_VERSION_MIN};
-use basalt_wire::session::partial::WHOLE_AFTER_HEARTBEATS;
+use basalt_wire::session::partial::{REPEAT_AFTER_HEARTBEATS, REPEATED_MAX};
 use basalt_wire::session::{delta, encode_report};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -249,14 +249,20 @@ impl DaemonState {
             instance_id: InstanceId::from_random(self.node.number.into()).to_string(),
             boot_id: BootId::from_random(self.node.number.into()).to_string(),
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
+            urgent: false,
         }
     }
 
-    /// Counts a heartbeat, and returns true if a whole report is due.
+    /// Counts a heartbeat, and returns true if entries are to be repeated.
     fn count_heartbeat(&mut self) -> bool {
         let NextReport::Partial(Some(count)) = self.next_report else { return false };
-        let is_due = count + 1 == WHOLE_AFTER_HEARTBEATS;
-        self.next_report = if is_due { NextReport::Whole } else { NextReport::Partial(Some(count + 1)) };
+        let is_due = count + 1 == REPEAT_AFTER_HEARTBEATS;
+        self.next_report = NextReport::Partial((!is_due).then_some(count + 1));
+        if is_due && self.entries.all.len() <= REPEATED_MAX {
+            self.next_report = NextReport::Whole;
+        } else if is_due {
+            self.entries.repeat(REPEATED_MAX);
+        }
         is_due
     }
 

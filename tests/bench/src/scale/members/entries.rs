@@ -31,6 +31,8 @@ pub(super) struct Entries {
     pub(super) all: Vec<Entry>,
     /// Ids of the entries and tombstones that have left since the last report.
     pub(super) gone: Vec<VolumeId>,
+    /// Index of the entry that is repeated next.
+    repeated: usize,
 }
 
 impl Entries {
@@ -74,6 +76,12 @@ impl Entries {
     pub(super) fn touch(&mut self, is_chosen: impl Fn(&Entry) -> bool) -> bool {
         let chosen = self.all.iter_mut().filter(|entry| is_chosen(entry));
         chosen.map(|entry| entry.is_reported = false).count() > 0
+    }
+
+    /// Marks the next few entries for the next report.
+    pub(super) fn repeat(&mut self, count: usize) {
+        self.all.iter_mut().skip(self.repeated).take(count).for_each(|entry| entry.is_reported = false);
+        self.repeated = Some(self.repeated + count).filter(|next| *next < self.all.len()).unwrap_or(0);
     }
 
     pub(super) fn count(&self, counts: impl Fn(&Entry) -> bool) -> u32 {
