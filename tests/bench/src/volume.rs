@@ -8,6 +8,7 @@ mod checksums;
 pub(crate) mod cluster;
 mod contender;
 mod fio;
+pub(crate) mod network;
 mod pgbench;
 mod snapshot;
 mod spdk_volumes;

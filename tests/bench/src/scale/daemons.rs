@@ -17,8 +17,10 @@ use crate::cpu_time::Meter;
 use crate::lines::{self, Line, Part};
 use crate::paused::Paused;
 use crate::volume::cluster::{Cluster, Setup};
+use crate::volume::network;
 use view::View;
 
+const NODES: u8 = 3;
 const VOLUME_BYTES: u64 = 4 << 20;
 /// Time for the cluster to finish earlier work before a measurement.
 const SETTLING: Duration = Duration::from_secs(10);
@@ -56,7 +58,12 @@ struct Rig {
 
 /// Runs the rig, and prints each bar with its verdict.
 pub(crate) fn run(arguments: &Arguments, json: bool) -> Result<()> {
-    let cluster = Cluster::start(&arguments.folder, Setup { nodes: 3, shares_one_core: false })
+    network::within(NODES, || measure(arguments, json))
+}
+
+fn measure(arguments: &Arguments, json: bool) -> Result<()> {
+    let setup = Setup { nodes: NODES, shares_one_core: false };
+    let cluster = Cluster::start_for_cuts(&arguments.folder, setup)
         .with_context(|| format!("cannot start a cluster in {}", arguments.folder.display()))?;
     let rig = Rig {
         cluster: RefCell::new(cluster),
@@ -70,6 +77,7 @@ pub(crate) fn run(arguments: &Arguments, json: bool) -> Result<()> {
         Part { name: "idle", measure: idle },
         Part { name: "kill", measure: kill },
         Part { name: "stop", measure: stop },
+        Part { name: "cut", measure: cut },
         Part { name: "starvation", measure: starvation },
     ];
     lines::measure(&parts, &rig, "", json)
@@ -140,6 +148,20 @@ fn stop(rig: &Rig) -> Result<Vec<Line>> {
     drop(paused);
     view.until(is_in_sync)?;
     Ok(vec![writable, since("stop: from SIGCONT until all are in sync", 10.0, began, String::new())])
+}
+
+fn cut(rig: &Rig) -> Result<Vec<Line>> {
+    let cluster = rig.cluster.borrow();
+    thread::sleep(SETTLING);
+    let (mut view, node) = (View::open(&cluster)?, &cluster.nodes[2].name);
+    let (detail, began) = (view.describe_targets(node), Instant::now());
+    network::cut(2)?;
+    write_without(&cluster, &mut view, node)?;
+    let writable = since("cut: until the last volume is writable", 3.0, began, detail);
+    let began = Instant::now();
+    network::heal()?;
+    view.until(is_in_sync)?;
+    Ok(vec![writable, since("cut: from the link's return until all are in sync", 10.0, began, String::new())])
 }
 
 fn starvation(rig: &Rig) -> Result<Vec<Line>> {

@@ -1,6 +1,7 @@
 //! A cluster of real processes on loopback: one raft member, and daemons whose pools are sparse files.
 
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use super::DISK_BYTES;
+use super::{DISK_BYTES, network};
 use crate::daemon::program;
 use crate::peers::Process;
 use crate::rehome::node_spec;
@@ -69,6 +70,15 @@ impl Node {
 impl Cluster {
     /// Starts the processes, and waits until all pools are open.
     pub(crate) fn start(parent: &Path, setup: Setup) -> Result<Self> {
+        Self::start_with(parent, setup, |_, _| ())
+    }
+
+    /// Same as [`Self::start`], with daemons that [`network::cut`] can tell apart.
+    pub(crate) fn start_for_cuts(parent: &Path, setup: Setup) -> Result<Self> {
+        Self::start_with(parent, setup, |number, daemon| _ = daemon.gid(network::group(number)))
+    }
+
+    fn start_with(parent: &Path, setup: Setup, prepare: fn(u8, &mut Command)) -> Result<Self> {
         let (owned, runtime, api) = (tempfile::tempdir_in(parent)?, Runtime::new()?, free_address()?);
         let folder = owned.path().canonicalize()?;
         let member = start_member(&folder, api)?;
@@ -94,6 +104,7 @@ impl Cluster {
                 .arg(format!("--metrics-listen={metrics}"))
                 .arg("--data-dir")
                 .arg(&data);
+            prepare(number, &mut command);
             let log = data.with_extension("log");
             let mut node = Node { name: name.parse()?, metrics, address, command, log, daemon: None };
             node.start()?;
