@@ -34,6 +34,8 @@ pub const READY_WITH_HOLES: &str = "ReadyWithHoles";
     status = "BackupStatus",
     derive = "PartialEq",
     cel,
+    selectable = ".spec.backupId",
+    selectable = ".status.backupId",
     doc = "A copy of a volume in a bucket or folder. `kubectl get bbk` says whether it is complete.",
     validation = Rule::new("self.metadata.name.size() <= 63").message(
         "metadata.name of a Backup has at most 63 characters: choose a shorter name"),

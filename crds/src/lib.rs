@@ -26,6 +26,7 @@ mod manifests;
 pub mod nodes;
 pub mod nvme;
 mod object_name;
+pub mod pages;
 pub mod pods;
 pub mod quiesce;
 mod release_0_3;

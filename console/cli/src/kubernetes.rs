@@ -15,8 +15,6 @@ use serde::de::DeserializeOwned;
 
 /// Time for the TCP and TLS handshakes with the apiserver. After it, the apiserver counts as unreachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Objects in one page of a list, as kubectl's `--chunk-size`.
-const PAGE_SIZE: u32 = 500;
 
 // Flags of kubectl. Clap would show a doc comment as the help of the command.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -163,7 +161,8 @@ impl Kubernetes {
         parameters: ListParams,
         mut visit: impl FnMut(K),
     ) -> Result<(), KubeError> {
-        let (action, mut parameters) = (format!("list {plural}"), parameters.limit(PAGE_SIZE));
+        let (action, mut parameters) =
+            (format!("list {plural}"), parameters.limit(basalt_crds::pages::PAGE_SIZE));
         loop {
             let page = self.ask(&action, api.list(&parameters)).await?;
             page.items.into_iter().for_each(&mut visit);

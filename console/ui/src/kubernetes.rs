@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::convert::Infallible;
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,11 +13,10 @@ use basalt_problems::{KINDS, LEASE_LABEL, Lease, Object};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use k8s_openapi::jiff::Timestamp;
-use k8s_openapi::serde::de::DeserializeOwned;
-use kube::api::{Api, ApiResource, DynamicObject, ListParams};
+use kube::api::{Api, ApiResource, DynamicObject};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event};
-use kube::{Client, Resource, ResourceExt as _};
+use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
 
 use crate::activity::{Activity, Topic};
@@ -28,8 +26,6 @@ use crate::{Monitor, ScheduleView};
 pub(crate) const DRIVER: &str = GROUP;
 /// Pause after an error of a watch.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// Objects in one page of a list.
-const PAGE_SIZE: u32 = 500;
 
 /// Kind of object in the Kubernetes API.
 #[derive(Clone, Copy)]
@@ -167,7 +163,9 @@ impl Monitor {
     async fn watch(&self, client: &Client, feed: Feed) -> Infallible {
         loop {
             let config = watcher::Config::default().fields(feed.fields).labels(feed.labels);
-            let mut events = watcher::watcher(feed.kind.api(client, None), config).modify(slim).boxed();
+            let mut events = watcher::watcher(feed.kind.api(client, None), config)
+                .modify(basalt_crds::pages::slim)
+                .boxed();
             while let Some(event) = events.next().await {
                 let is_expired =
                     matches!(&event, Err(watcher::Error::WatchError(status)) if status.code == 410);
@@ -389,28 +387,6 @@ impl<T> Default for Index<T> {
         let (entries, keys, unlisted) = Default::default();
         Self { entries, keys, unlisted, is_loaded: false, is_listing: false, error: None }
     }
-}
-
-/// Returns all objects of a kind, each [`slim`]. They are read in pages.
-pub(crate) async fn list_all<K>(api: Api<K>) -> kube::Result<Vec<K>>
-where
-    K: Resource + Clone + Debug + DeserializeOwned,
-{
-    let (mut all, mut parameters) = (Vec::new(), ListParams::default().limit(PAGE_SIZE));
-    loop {
-        let mut page = api.list(&parameters).await?;
-        page.items.iter_mut().for_each(slim);
-        all.append(&mut page.items);
-        parameters.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
-        if parameters.continue_token.is_none() {
-            return Ok(all);
-        }
-    }
-}
-
-/// Drops the sets of fields from `managedFields`, which take most of an object's memory.
-fn slim<K: Resource>(object: &mut K) {
-    object.meta_mut().managed_fields.iter_mut().flatten().for_each(|write| write.fields_v1 = None);
 }
 
 /// Returns a string of an object, or an empty one.

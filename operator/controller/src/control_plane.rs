@@ -1,6 +1,7 @@
 //! Interface of the control plane as the operator uses it.
 
 use std::future::Future;
+use std::sync::Arc;
 
 use basalt_calls::{Answer, Call};
 use basalt_model::{
@@ -22,7 +23,7 @@ pub trait ControlPlane: Send + Sync + 'static {
     fn volumes_on(
         &self,
         node: &NodeName,
-    ) -> impl Future<Output = Result<Vec<Volume>, ControlPlaneError>> + Send;
+    ) -> impl Future<Output = Result<Vec<Arc<Volume>>, ControlPlaneError>> + Send;
     /// The volume of this name.
     fn volume(
         &self,
@@ -69,7 +70,7 @@ pub trait ControlPlane: Send + Sync + 'static {
     fn snapshots_on(
         &self,
         node: &NodeName,
-    ) -> impl Future<Output = Result<Vec<Snapshot>, ControlPlaneError>> + Send;
+    ) -> impl Future<Output = Result<Vec<Arc<Snapshot>>, ControlPlaneError>> + Send;
     /// Calls the daemon of a node. A daemon that is absent or silent causes a rejection.
     fn call_node(
         &self,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::time::Duration;
 
-use basalt_crds::{GROUP, Volume};
+use basalt_crds::{GROUP, Volume, pages};
 use basalt_plan::dead_nodes::{ClaimName, Observed, Step, claims, dead, plan};
 use basalt_plan::{Event, EventKind};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
@@ -19,7 +19,6 @@ use tokio::sync::{OnceCell, watch};
 
 use crate::events::Recorder;
 use crate::leadership::{Leadership, LeadershipLost};
-use crate::pages;
 
 /// Pause between two passes while no pod is leaving.
 const IDLE_PAUSE: Duration = Duration::from_secs(10);
@@ -189,4 +188,61 @@ impl DeadNodes {
 /// Reads the object that a field names. Kubernetes does not check such a field.
 async fn get<K: Clone + Debug + DeserializeOwned>(api: Api<K>, name: &str) -> kube::Result<Option<K>> {
     if basalt_crds::is_object_name(name) { api.get_opt(name).await } else { Ok(None) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::sync::{Arc, Mutex};
+
+    use http::{Request, Response};
+    use kube::client::Body;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const NODES: usize = 1200;
+
+    /// Returns an apiserver with [`NODES`] nodes, and the number of nodes in each of its answers.
+    fn apiserver() -> (Client, Arc<Mutex<Vec<usize>>>) {
+        let sizes = Arc::new(Mutex::new(Vec::new()));
+        let noted = Arc::clone(&sizes);
+        let service = tower::service_fn(move |request: Request<Body>| {
+            let query = request.uri().query().unwrap_or_default();
+            let number =
+                |key: &str| query.split('&').find_map(|pair| pair.strip_prefix(key)?.parse::<usize>().ok());
+            let start = number("continue=").unwrap_or(0);
+            let end = NODES.min(start + number("limit=").unwrap_or(NODES));
+            noted.lock().unwrap().push(end - start);
+            let items: Vec<Value> =
+                (start..end).map(|index| json!({"metadata": {"name": index.to_string()}})).collect();
+            let token = if end < NODES { end.to_string() } else { String::new() };
+            let list = json!({
+                "apiVersion": "v1", "kind": "NodeList", "metadata": {"continue": token}, "items": items,
+            });
+            async move { Ok::<_, Infallible>(Response::new(Body::from(list.to_string().into_bytes()))) }
+        });
+        (Client::new(service, "default"), sizes)
+    }
+
+    #[tokio::test]
+    async fn the_pages_have_each_object_once() {
+        let nodes = pages::all(Api::<Node>::all(apiserver().0)).await.unwrap();
+        assert!(nodes.iter().map(|node| node.name_any()).eq((0..NODES).map(|index| index.to_string())));
+    }
+
+    #[tokio::test]
+    async fn the_search_for_dead_nodes_lists_in_pages() {
+        let (kube, sizes) = apiserver();
+        let steps = DeadNodes::new(kube, "test".to_owned(), Leadership::new()).pass().await.unwrap();
+        assert_eq!(steps, 0);
+        assert_eq!(*sizes.lock().unwrap(), [500, 500, 200]);
+    }
+
+    #[tokio::test]
+    async fn the_search_for_dead_nodes_rests_without_a_control_plane() {
+        let (kube, sizes) = apiserver();
+        DeadNodes::new(kube, "test".to_owned(), Leadership::new()).pass_if(false).await.unwrap();
+        assert!(sizes.lock().unwrap().is_empty());
+    }
 }

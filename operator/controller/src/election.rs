@@ -6,12 +6,15 @@
 //! counted from before the renewal was sent; so it has stopped when a candidate may begin, as long as clock
 //! rates differ by less than a quarter.
 //!
+//! A holder that has missed its deadline has a *lapse*: it takes no action, and goes on renewing. If the lease
+//! is still its own, nobody else has led, so it resumes with its caches. Listing everything again would add to
+//! the load of an apiserver that is slow already.
+//!
 //! The lease also reveals that the apiserver was emptied or restored from a backup: the holder finds it
 //! missing, or at another version than it wrote. A watch would not notice, and would wait at a resource
 //! version that the apiserver has not reached.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -23,6 +26,10 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::leadership::Leadership;
+
+/// Longest lapse, in durations of the lease. After a longer one, the apiserver may have been restored from a
+/// backup that has the lease as it was written last, and lacks later objects.
+const LAPSE_DURATIONS_MAX: u32 = 4;
 
 /// Settings of the election: the lease, and the candidate's name.
 #[derive(Clone, Debug)]
@@ -43,9 +50,23 @@ pub struct Election {
     api: Api<Lease>,
     leadership: Leadership,
     watched: ObservedLease,
-    /// The version of the lease that was written last. Only the holder writes it. The value is shared with
-    /// the task that renews.
-    newest: Arc<AtomicU64>,
+    /// Shared with the task that renews.
+    writes: Arc<Mutex<Writes>>,
+}
+
+/// The holder's last writes of the lease. Nobody else writes it while it is held.
+#[derive(Debug, Default)]
+struct Writes {
+    /// Version of the last write that was answered.
+    newest: u64,
+    /// Renewal times of the later writes, in microseconds. Any of them may have been stored.
+    unanswered: Vec<i64>,
+}
+
+impl Writes {
+    fn include(&self, lease: &Lease) -> bool {
+        version(lease) == self.newest || renewed_at(lease).is_some_and(|at| self.unanswered.contains(&at))
+    }
 }
 
 /// Reason why a process does not hold the lease any more.
@@ -53,7 +74,7 @@ pub struct Election {
 pub enum Lost {
     /// Another process has it.
     Taken,
-    /// The lease could not be renewed in time.
+    /// The lease could not be renewed for too long.
     Expired,
     /// The lease is gone, or not as it was written last: nothing that was seen of the apiserver before is to
     /// be believed.
@@ -99,7 +120,7 @@ impl Election {
     #[must_use]
     pub fn new(client: Client, config: ElectionConfig, leadership: Leadership) -> Self {
         let api = Api::namespaced(client, &config.namespace);
-        Self { config, api, leadership, watched: ObservedLease::default(), newest: Arc::default() }
+        Self { config, api, leadership, watched: ObservedLease::default(), writes: Arc::default() }
     }
 
     /// Tries once to get the lease. Returns true when this process leads.
@@ -108,7 +129,7 @@ impl Election {
     /// When the apiserver does not answer.
     pub async fn try_acquire(&mut self) -> Result<bool, kube::Error> {
         let started = Instant::now();
-        self.newest.store(0, Ordering::SeqCst);
+        *self.writes() = Writes::default();
         let written = match self.api.get_opt(&self.config.name).await? {
             None => self.api.create(&PostParams::default(), &self.mine(None)).await,
             // The holder may have written this version while the read was under way.
@@ -120,51 +141,56 @@ impl Election {
         self.written(started, written)
     }
 
-    /// Renews the lease until it is lost, which revokes the leadership. The renewals have a task of their
-    /// own, so that busy loops in the caller's task cannot delay them. Dropping the future ends that task.
-    pub async fn keep(&mut self) -> Lost {
+    /// Renews the lease until it is lost. The leadership rests during each lapse, and `lapsed` is told when
+    /// one begins and ends.
+    ///
+    /// The renewals have a task of their own, so that busy loops in the caller's task cannot delay them.
+    /// Dropping the future ends that task.
+    pub async fn keep(&mut self, lapsed: impl Fn(bool)) -> Lost {
         let holder = Self {
             config: self.config.clone(),
             api: self.api.clone(),
             leadership: self.leadership.clone(),
             watched: ObservedLease::default(),
-            newest: Arc::clone(&self.newest),
+            writes: Arc::clone(&self.writes),
         };
         let mut task = JoinSet::new();
         task.spawn(holder.renew_until_lost());
-        // After a pause of the process, the caller may run before the task does, and must stop at once.
-        let expiry = async {
-            while let Some(end) = self.leadership.deadline() {
-                tokio::time::sleep_until(end).await;
+        let lapses = async {
+            loop {
+                self.leadership.ended().await;
+                lapsed(true);
+                self.leadership.begun().await;
+                lapsed(false);
             }
         };
         tokio::select! {
             biased;
-            Some(Ok(lost)) = task.join_next() => lost,
-            () = expiry => Lost::Expired,
+            ended = task.join_next() => ended.and_then(Result::ok).unwrap_or(Lost::Expired),
+            lost = lapses => lost,
         }
     }
 
     async fn renew_until_lost(self) -> Lost {
-        let mut ticks = tokio::time::interval(self.config.duration / 4);
+        let duration = self.config.duration;
+        let mut ticks = tokio::time::interval(duration / 4);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         ticks.tick().await;
-        let mut lost = Lost::Expired;
-        while let Some(end) = self.leadership.deadline() {
-            tokio::select! {
-                _ = ticks.tick() => (),
-                () = tokio::time::sleep_until(end) => break,
+        let mut end = Instant::now();
+        let lost = loop {
+            end = self.leadership.deadline().unwrap_or(end);
+            ticks.tick().await;
+            if end.elapsed() > duration * LAPSE_DURATIONS_MAX {
+                break Lost::Expired;
             }
-            match tokio::time::timeout_at(end, self.renew()).await {
+            // A later answer would extend nothing.
+            match tokio::time::timeout(duration * 3 / 4, self.renew()).await {
                 Ok(Ok(None)) => (),
-                Ok(Ok(Some(why))) => {
-                    lost = why;
-                    break;
-                }
+                Ok(Ok(Some(why))) => break why,
                 Ok(Err(error)) => tracing::warn!(%error, "the lease was not renewed; will try again"),
-                Err(_) => tracing::warn!("the lease could not be renewed in time"),
+                Err(_) => tracing::warn!("the lease could not be renewed in time; will try again"),
             }
-        }
+        };
         self.leadership.revoke();
         lost
     }
@@ -191,19 +217,20 @@ impl Election {
         let Some(lease) = self.api.get_opt(&self.config.name).await? else {
             return Ok(Some(Lost::Forgotten));
         };
-        // Nobody else writes it while it is held. A write of ours that was not answered looks the same, and
-        // costs a list.
-        if version(&lease) != self.newest.load(Ordering::SeqCst)
-            && holder(&lease) == Some(&self.config.identity)
-        {
-            return Ok(Some(Lost::Forgotten));
-        }
         if holder(&lease) != Some(&self.config.identity) {
             return Ok(Some(Lost::Taken));
         }
-        let replaced = self.replace(&self.mine(Some(&lease))).await;
-        let held = self.written(started, replaced)?;
-        Ok((!held).then_some(Lost::Taken))
+        if !self.writes().include(&lease) {
+            return Ok(Some(Lost::Forgotten));
+        }
+        let renewed = self.mine(Some(&lease));
+        self.writes().unanswered.extend(renewed_at(&renewed));
+        // A conflict may come from an earlier write of ours. The next read shows whose it was.
+        self.written(started, Ok(self.replace(&renewed).await?)).map(|_| None)
+    }
+
+    fn writes(&self) -> MutexGuard<'_, Writes> {
+        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn replace(&self, lease: &Lease) -> Result<Lease, kube::Error> {
@@ -213,7 +240,7 @@ impl Election {
     fn written(&self, started: Instant, written: Result<Lease, kube::Error>) -> Result<bool, kube::Error> {
         match written {
             Ok(lease) => {
-                self.newest.store(version(&lease), Ordering::SeqCst);
+                *self.writes() = Writes { newest: version(&lease), unanswered: Vec::new() };
                 self.leadership.extend(started + self.config.duration * 3 / 4);
                 Ok(true)
             }
@@ -258,6 +285,10 @@ impl Election {
 /// Versions of one object are numbers that grow (KEP-5504); of another form they tell nothing.
 fn version(lease: &Lease) -> u64 {
     lease.metadata.resource_version.as_deref().and_then(|version| version.parse().ok()).unwrap_or_default()
+}
+
+fn renewed_at(lease: &Lease) -> Option<i64> {
+    Some(lease.spec.as_ref()?.renew_time.as_ref()?.0.as_microsecond())
 }
 
 fn holder(lease: &Lease) -> Option<&String> {

@@ -111,7 +111,7 @@ impl ControlPlane for Members {
         self.call(self.client.get_node(name)).await
     }
 
-    async fn volumes_on(&self, node: &NodeName) -> Result<Vec<Volume>, ControlPlaneError> {
+    async fn volumes_on(&self, node: &NodeName) -> Result<Vec<Arc<Volume>>, ControlPlaneError> {
         self.cached(|| self.watch_cache.volumes_on(node)).await
     }
 
@@ -131,7 +131,7 @@ impl ControlPlane for Members {
         self.call(self.client.get_snapshot_by_id(id)).await
     }
 
-    async fn snapshots_on(&self, node: &NodeName) -> Result<Vec<Snapshot>, ControlPlaneError> {
+    async fn snapshots_on(&self, node: &NodeName) -> Result<Vec<Arc<Snapshot>>, ControlPlaneError> {
         self.cached(|| self.watch_cache.snapshots_on(node)).await
     }
 

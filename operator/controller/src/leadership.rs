@@ -1,9 +1,9 @@
 //! Leadership of one process among several, with a deadline.
 
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use thiserror::Error;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Right of this process to change anything, until the deadline. Another process may act from the moment at
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Leadership {
-    end: Arc<Mutex<Option<Instant>>>,
+    end: watch::Sender<Option<Instant>>,
 }
 
 /// Error: an action has missed its deadline, after which another process may lead.
@@ -28,19 +28,44 @@ impl Leadership {
 
     /// Allows actions until `end`, which must be known to be before the lease's expiry.
     pub fn extend(&self, end: Instant) {
-        *self.end.lock().unwrap_or_else(PoisonError::into_inner) = Some(end);
+        self.end.send_replace(Some(end));
     }
 
     /// Allows no action from now on.
     pub fn revoke(&self) {
-        *self.end.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.end.send_replace(None);
     }
 
     /// Time until which actions are allowed; `None` when none are.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        let end = *self.end.lock().unwrap_or_else(PoisonError::into_inner);
-        end.filter(|end| *end > Instant::now())
+        self.end.borrow().filter(|end| *end > Instant::now())
+    }
+
+    /// Waits until actions are allowed.
+    pub async fn begun(&self) {
+        // The sender is ours, so the channel is open.
+        drop(self.end.subscribe().wait_for(|end| end.is_some_and(|end| end > Instant::now())).await);
+    }
+
+    /// Waits until actions are no longer allowed.
+    pub async fn ended(&self) {
+        let mut changes = self.end.subscribe();
+        while let Some(end) = self.deadline() {
+            drop(tokio::time::timeout_at(end, changes.changed()).await);
+        }
+    }
+
+    /// Runs a loop while actions are allowed. It is dropped when they end, and made anew when they resume.
+    pub async fn during<F: Future<Output = ()>>(&self, make: impl Fn() -> F) {
+        loop {
+            self.begun().await;
+            tokio::select! {
+                biased;
+                () = self.ended() => (),
+                () = make() => return,
+            }
+        }
     }
 
     /// Runs an action, and gives it up at the deadline that holds at its start. A renewal does not extend
@@ -71,6 +96,20 @@ mod tests {
         assert_eq!(leadership.within(async { 1 }).await, Err(LeadershipLost));
         leadership.extend(Instant::now());
         assert_eq!(leadership.within(async { 1 }).await, Err(LeadershipLost));
+    }
+
+    #[tokio::test]
+    async fn a_loop_is_dropped_in_a_lapse_and_begins_anew_after_it() {
+        let (leadership, held) = (Leadership::new(), std::sync::Arc::new(()));
+        let mut work = std::pin::pin!(leadership.during(|| async {
+            let _held = std::sync::Arc::clone(&held);
+            std::future::pending().await
+        }));
+        for seconds in [0, 600, 700, 0, 600] {
+            leadership.extend(Instant::now() + Duration::from_secs(seconds));
+            assert!(futures::FutureExt::now_or_never(&mut work).is_none());
+            assert_eq!(std::sync::Arc::strong_count(&held), 1 + usize::from(seconds > 0));
+        }
     }
 
     #[tokio::test]

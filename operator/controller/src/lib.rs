@@ -24,7 +24,7 @@ pub mod managed;
 pub mod meters;
 pub mod operator;
 mod overwritten;
-mod pages;
+mod parts;
 mod problems;
 pub mod proofs;
 pub mod quiesce;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_client::Client as ControlClient;
-use basalt_crds::{Snapshot, StorageNode, Volume};
+use basalt_crds::{Snapshot, StorageNode, Volume, pages};
 use basalt_model::Revision;
 use basalt_plan::Definition;
 use basalt_telemetry::{Gate, Outage, Readiness};
@@ -30,7 +30,6 @@ use crate::kubernetes;
 use crate::leadership::Leadership;
 use crate::managed::Managed;
 use crate::meters::{self, LeaderCounts};
-use crate::pages;
 use crate::problems::Problems;
 use crate::proofs::ProofReader;
 use crate::quiesce::Quiescer;
@@ -86,7 +85,7 @@ pub async fn run(operator: Operator, shutdown: impl Future<Output = ()>) {
             tracing::info!(identity = operator.election.identity, "leading");
             meters::leader(true);
             let lost = tokio::select! {
-                lost = election.keep() => Some(lost),
+                lost = election.keep(|is_lapsed| note_lapse(&gates, is_lapsed)) => Some(lost),
                 () = lead(&operator, &leadership, &gates, &reached) => None,
             };
             meters::leader(false);
@@ -153,13 +152,25 @@ async fn acquire_lease(election: &mut Election, duration: Duration, gates: &Read
     }
 }
 
+fn note_lapse(gates: &ReadinessGates, is_lapsed: bool) {
+    meters::leader(!is_lapsed);
+    if is_lapsed {
+        apiserver_unreachable(gates, "it has not renewed the lease in time");
+    } else {
+        tracing::info!("the lease is renewed; leading again");
+        meters::apiserver_connected(true);
+        gates.apiserver.open();
+    }
+}
+
 fn apiserver_unreachable(gates: &ReadinessGates, why: &str) {
     tracing::warn!(why, "the apiserver cannot be asked for the lease; will try again");
     meters::apiserver_connected(false);
     gates.apiserver.close(why);
 }
 
-/// Runs the loops. Returns only when they end, which they do not by themselves.
+/// Runs the loops. Returns only when they end, which they do not by themselves. The caches outlast a lapse
+/// of the lease, and the loops that act rest during it.
 async fn lead(
     operator: &Operator,
     leadership: &Leadership,
@@ -200,10 +211,12 @@ async fn lead(
         volume_loop,
         node_loop,
         snapshot_loop,
-        release_dead_nodes(operator, leadership, reached),
-        keys::run(control, stores, leadership),
+        leadership.during(|| release_dead_nodes(operator, leadership, reached)),
+        leadership.during(|| keys::run(control, stores, leadership)),
         stores.keep_token(),
-        keys::Check { control, stores, leadership, apiserver: &store, volumes: &volumes }.run(),
+        leadership.during(|| {
+            keys::Check { control, stores, leadership, apiserver: &store, volumes: &volumes }.run()
+        }),
         follow(operator.control.clone(), &watch_cache, &triggers),
         triggers.pace(),
         context.proofs.watch(&volumes, &triggers.volumes),
@@ -217,7 +230,9 @@ async fn lead(
             };
             tokio::join!(schedules.run(&volumes, &snapshots, &*context.control), Box::pin(problems.run()));
         },
-        Groups { kube, control, quiescer, store: &store, leadership, snapshots: &snapshots }.run(),
+        leadership.during(|| {
+            Groups { kube, control, quiescer, store: &store, leadership, snapshots: &snapshots }.run()
+        }),
         Box::pin(Backups::new(operator, &context).run(&volumes, &watch_cache, &backups)),
         check_definitions(&store),
     );

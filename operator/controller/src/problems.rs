@@ -1,9 +1,10 @@
 //! The loop that counts the problems of `kubectl basalt status`, for the alert.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use basalt_client::ClientError;
-use basalt_crds::{GROUP, Snapshot, StorageNode, VERSION, Volume};
+use basalt_crds::{GROUP, Snapshot, StorageNode, VERSION, Volume, pages};
 use basalt_problems::{Counts, KINDS, Object, Observed, Records, read_members, read_operations};
 use kube::Api;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
@@ -14,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::backups::Listed;
 use crate::meters;
 use crate::operator::Operator;
-use crate::pages;
 use crate::schedules::RequestError;
 use crate::watch_cache::WatchCache;
 
@@ -74,8 +74,9 @@ impl Problems<'_> {
         };
         let asked = asked.await.map_err(|error| error.to_string());
         let copied = self.records.read(|all| {
-            let (nodes, volumes) = (all.nodes.values().cloned(), all.volumes.values().cloned());
-            (Vec::from_iter(nodes), Vec::from_iter(volumes), Vec::from_iter(all.snapshots.values().cloned()))
+            let volumes = Vec::from_iter(all.volumes.values().map(Arc::as_ref).cloned());
+            let snapshots = Vec::from_iter(all.snapshots.values().map(Arc::as_ref).cloned());
+            (Vec::from_iter(all.nodes.values().cloned()), volumes, snapshots)
         });
         let records =
             asked.as_ref().ok().zip(copied.as_ref()).map(|((cluster, members, operations), copied)| {
@@ -104,7 +105,7 @@ fn is_at_rest(volume: &Volume) -> bool {
 }
 
 /// Yields now and then, because the operator's other loops share this task.
-async fn extract<K: serde::Serialize>(kind: &str, all: &[std::sync::Arc<K>]) -> Vec<Object> {
+async fn extract<K: serde::Serialize>(kind: &str, all: &[Arc<K>]) -> Vec<Object> {
     let mut objects = Vec::new();
     for chunk in all.chunks(64) {
         objects.extend(chunk.iter().map(|object| Object::of(kind, &json!(**object))));

@@ -88,11 +88,13 @@ pub async fn reconcile<K: Managed, C: ControlPlane>(
     result
 }
 
-/// Reconciles a copy from the watch's cache, unless a newer one is known to be on its way.
+/// Reconciles a copy from the watch's cache, unless a newer one is known to be on its way. It waits for the
+/// end of a lapse of the lease.
 pub(crate) async fn reconcile_cached<K: Managed, C: ControlPlane>(
     object: Arc<K>,
     context: Arc<Context<C>>,
 ) -> Result<Action, ReconcileError> {
+    context.leadership.begun().await;
     if context.store.has_overwritten(&*object) {
         return Ok(Action::requeue(REMEMBERED));
     }

@@ -1,7 +1,7 @@
 //! Cache of the control plane's watch. Each event names the objects that have to be reconciled because of it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use basalt_client::Event;
 use basalt_model::{
@@ -20,9 +20,9 @@ pub struct WatchCache {
 
 #[derive(Debug, Default)]
 struct Contents {
-    volumes: BTreeMap<VolumeId, Volume>,
+    volumes: BTreeMap<VolumeId, Arc<Volume>>,
     by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
-    snapshots: BTreeMap<VolumeId, Snapshot>,
+    snapshots: BTreeMap<VolumeId, Arc<Snapshot>>,
     snapshots_by_node: BTreeMap<NodeName, BTreeSet<VolumeId>>,
     nodes: BTreeMap<NodeName, Node>,
     /// Volumes that were released, by the names that they had.
@@ -71,7 +71,7 @@ impl Touched {
 impl WatchCache {
     /// The volumes on a node, by id; `None` before everything has been seen.
     #[must_use]
-    pub fn volumes_on(&self, node: &NodeName) -> Option<Vec<Volume>> {
+    pub fn volumes_on(&self, node: &NodeName) -> Option<Vec<Arc<Volume>>> {
         let contents = self.contents();
         if !contents.complete {
             return None;
@@ -82,7 +82,7 @@ impl WatchCache {
 
     /// The snapshots on a node, by id; `None` before everything has been seen.
     #[must_use]
-    pub fn snapshots_on(&self, node: &NodeName) -> Option<Vec<Snapshot>> {
+    pub fn snapshots_on(&self, node: &NodeName) -> Option<Vec<Arc<Snapshot>>> {
         let contents = self.contents();
         let ids = contents.snapshots_by_node.get(node).into_iter().flatten();
         contents.complete.then(|| ids.filter_map(|id| contents.snapshots.get(id)).cloned().collect())
@@ -93,7 +93,9 @@ impl WatchCache {
     pub fn released_volumes(&self, name: &VolumeName) -> Option<Vec<Volume>> {
         let contents = self.contents();
         let ids = contents.released_volumes.get(name).into_iter().flatten();
-        contents.complete.then(|| ids.filter_map(|id| contents.volumes.get(id)).cloned().collect())
+        contents
+            .complete
+            .then(|| ids.filter_map(|id| contents.volumes.get(id).map(Arc::as_ref)).cloned().collect())
     }
 
     /// The snapshots that were released under a name, by id; `None` before everything has been seen.
@@ -101,7 +103,9 @@ impl WatchCache {
     pub fn released_snapshots(&self, name: &SnapshotName) -> Option<Vec<Snapshot>> {
         let contents = self.contents();
         let ids = contents.released_snapshots.get(name).into_iter().flatten();
-        contents.complete.then(|| ids.filter_map(|id| contents.snapshots.get(id)).cloned().collect())
+        contents
+            .complete
+            .then(|| ids.filter_map(|id| contents.snapshots.get(id).map(Arc::as_ref)).cloned().collect())
     }
 
     /// Lends all records to `reader`; `None` before everything has been seen.
@@ -133,7 +137,7 @@ impl WatchCache {
             Event::Volume(volume) => {
                 let before = contents.remove(volume.id);
                 if !before.as_ref().is_some_and(|before| is_same_to_nodes(before, volume)) {
-                    touched.add_nodes(before.iter().flat_map(Volume::placements));
+                    touched.add_nodes(before.iter().flat_map(|it| it.placements()));
                     touched.add_nodes(volume.placements());
                 }
                 touched.volumes.insert(volume.name.to_string());
@@ -152,7 +156,7 @@ impl WatchCache {
                 let before = contents.remove_snapshot(snapshot.id);
                 contents.insert_snapshot((**snapshot).clone());
                 if before.as_ref().is_none_or(|before| before.placements().ne(snapshot.placements())) {
-                    touched.add_nodes(before.iter().flat_map(Snapshot::placements));
+                    touched.add_nodes(before.iter().flat_map(|it| it.placements()));
                     touched.add_nodes(snapshot.placements());
                 }
                 touched.snapshots.insert(snapshot.name.to_string());
@@ -196,10 +200,10 @@ impl Contents {
         if volume.lifecycle == Lifecycle::Released {
             self.released_volumes.entry(volume.name.clone()).or_default().insert(volume.id);
         }
-        self.volumes.insert(volume.id, volume);
+        self.volumes.insert(volume.id, Arc::new(volume));
     }
 
-    fn remove(&mut self, id: VolumeId) -> Option<Volume> {
+    fn remove(&mut self, id: VolumeId) -> Option<Arc<Volume>> {
         let volume = self.volumes.remove(&id)?;
         volume.placements().for_each(|at| take_out(&mut self.by_node, &at.node, id));
         take_out(&mut self.released_volumes, &volume.name, id);
@@ -213,10 +217,10 @@ impl Contents {
         if snapshot.lifecycle == Lifecycle::Released {
             self.released_snapshots.entry(snapshot.name.clone()).or_default().insert(snapshot.id);
         }
-        self.snapshots.insert(snapshot.id, snapshot);
+        self.snapshots.insert(snapshot.id, Arc::new(snapshot));
     }
 
-    fn remove_snapshot(&mut self, id: VolumeId) -> Option<Snapshot> {
+    fn remove_snapshot(&mut self, id: VolumeId) -> Option<Arc<Snapshot>> {
         let snapshot = self.snapshots.remove(&id)?;
         snapshot.placements().for_each(|at| take_out(&mut self.snapshots_by_node, &at.node, id));
         take_out(&mut self.released_snapshots, &snapshot.name, id);

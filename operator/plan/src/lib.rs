@@ -74,6 +74,8 @@ pub use spec::{InvalidSpec, node_spec, repair_policy, volume_spec};
 pub use storage_node::plan_storage_node;
 pub use volume::plan_volume;
 
+use std::sync::Arc;
+
 use basalt_model::{ClusterId, Mutation, Node, Snapshot, TrashItem, Volume};
 
 /// Answer of the control plane to a query about one object.
@@ -135,9 +137,9 @@ pub struct ObservedNode {
     pub node: Option<Node>,
     /// The volumes whose data is on it, in a fixed order. May be a little old; the control plane itself
     /// refuses to remove a node that holds volumes.
-    pub volumes: Vec<Volume>,
+    pub volumes: Vec<Arc<Volume>>,
     /// The snapshots whose data is on it, likewise.
-    pub snapshots: Vec<Snapshot>,
+    pub snapshots: Vec<Arc<Snapshot>>,
     /// The cluster's trash, if the object asks for a [`Removal`] that may not discard trash.
     pub trash: ObservedTrash,
 }

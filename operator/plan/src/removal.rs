@@ -14,9 +14,7 @@
 use std::collections::BTreeMap;
 
 use basalt_crds::{DISCARD_TRASH_ANNOTATION, StorageNode};
-use basalt_model::{
-    Need, Node, Placement, PoolHealth, PoolName, Refusal, Snapshot, TrashItem, Volume, VolumeId,
-};
+use basalt_model::{Need, Node, Placement, PoolHealth, PoolName, Refusal, TrashItem, Volume, VolumeId};
 
 use crate::ObservedNode;
 
@@ -78,8 +76,8 @@ impl<'a> Removal<'a> {
     /// ask for it, because a volume may reach the trash between the read of the trash and the request.
     pub(crate) fn pool_in_use(&self, state: &ObservedNode) -> Option<Refusal> {
         self.pools.iter().find_map(|&pool| {
-            let volumes = state.volumes.iter().flat_map(Volume::placements);
-            let all = volumes.chain(state.snapshots.iter().flat_map(Snapshot::placements));
+            let volumes = state.volumes.iter().flat_map(|it| it.placements());
+            let all = volumes.chain(state.snapshots.iter().flat_map(|it| it.placements()));
             let count = all.filter(|at| at.node == self.node.name && at.pool == *pool).count();
             (count > 0).then(|| Refusal::PoolHoldsVolumes {
                 node: self.node.name.clone(),

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use std::sync::Arc;
+
 use basalt_crds as crds;
 use basalt_crds::storage_node::{BlankDisk, DiskState, DiskStatus, NodePhase, PoolState, PoolStatus};
 use basalt_crds::{Condition, Status, StorageNodeStatus, format_bytes};
@@ -421,7 +423,8 @@ fn disks(node: &Node) -> Vec<DiskStatus> {
 fn drained(node: &Node, state: &ObservedNode) -> (Status, ConditionReason) {
     let (moving, staying) = node.undrained(&state.volumes, &state.snapshots);
     // A single copy is out of service for a moment while it gets the mirror that moves it.
-    let is_settled = |volume: &&basalt_model::Volume| !crate::replicas::is_getting_mirror(volume, Some(node));
+    let is_settled =
+        |volume: &&Arc<basalt_model::Volume>| !crate::replicas::is_getting_mirror(volume, Some(node));
     let settled: Vec<_> = state.volumes.iter().filter(is_settled).cloned().collect();
     let blocked = node.drain_obstacles(&settled, &state.snapshots);
     if let Some(first) = blocked.iter().min() {
@@ -472,10 +475,9 @@ fn in_use(state: &ObservedNode) -> ConditionReason {
         Lifecycle::Released => format!("snapshot {}, released as {}", snapshot.name, snapshot.id),
         Lifecycle::Active | Lifecycle::Deleting(_) => format!("snapshot {}", snapshot.name),
     };
-    let snapshots = state.snapshots.iter().map(snapshot);
-    let names = listed(state.volumes.iter().map(name).chain(snapshots).collect());
-    let movable =
-        state.node.as_ref().filter(|_| state.volumes.iter().any(basalt_model::Volume::is_replicated));
+    let snapshots = state.snapshots.iter().map(Arc::as_ref).map(snapshot);
+    let names = listed(state.volumes.iter().map(Arc::as_ref).map(name).chain(snapshots).collect());
+    let movable = state.node.as_ref().filter(|_| state.volumes.iter().any(|it| it.is_replicated()));
     let or_moved =
         movable.map_or_else(String::new, |node| format!(", or moved by kubectl basalt drain {}", node.name));
     let lost = state.node.as_ref().filter(|node| !node.liveness.is_live() && !node.abandoned);

@@ -1,6 +1,7 @@
 //! Volumes that the form of a schedule matches, by the operator's own rule.
 
 use basalt_crds::Volume;
+use basalt_crds::pages;
 use basalt_crds::schedule::Selector;
 use basalt_plan::schedule::{Observed, claims};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -12,7 +13,7 @@ use super::Clients;
 use super::actions::{ActionError, in_time, labels};
 use super::query::Query;
 use super::widgets::PAGE_ROWS;
-use crate::kubernetes::{api_words, list_all};
+use crate::kubernetes::api_words;
 use crate::monitor::State;
 use crate::words::counted;
 
@@ -59,9 +60,9 @@ pub(super) async fn list(clients: &Clients, selector: Result<Selector, ActionErr
 /// Returns the claim of each matching volume, or else its name. The monitor keeps no labels, so this lists
 /// the objects.
 async fn titles(kube: &kube::Client, selector: &Selector) -> Result<Vec<String>, ActionError> {
-    let persistent = list_all(Api::<PersistentVolume>::all(kube.clone())).await?;
-    let bound = list_all(Api::<PersistentVolumeClaim>::all(kube.clone())).await?;
-    let volumes = list_all(Api::<Volume>::all(kube.clone())).await?;
+    let persistent = pages::all(Api::<PersistentVolume>::all(kube.clone())).await?;
+    let bound = pages::all(Api::<PersistentVolumeClaim>::all(kube.clone())).await?;
+    let volumes = pages::all(Api::<Volume>::all(kube.clone())).await?;
     let volumes = volumes.into_iter().map(|volume| (volume.name_any(), volume.into())).collect();
     let observed = Observed { volumes, claims: claims(&persistent, &bound), ..Observed::default() };
     let title = |name: String| match observed.claims.get(&name) {

@@ -8,6 +8,7 @@ use crate::ids::{Bytes, PoolName};
 use crate::nodes::{Drain, Node, Placement, Problem, ProblemReason};
 use basalt_desired::{IntegrityReport, ReplicaRole};
 use basalt_ids::{ReplicaId, SetVersion};
+use std::borrow::Borrow;
 
 /// One replica of a [`ReplicaSet`](crate::ReplicaSet).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -152,10 +153,14 @@ impl Node {
 
     /// Returns the names of the volumes and snapshots that its drains have not moved, in two lists: those
     /// that must move, and unreplicated volumes, which a drain of targets leaves.
-    pub fn undrained(&self, volumes: &[Volume], snapshots: &[Snapshot]) -> (Vec<String>, Vec<String>) {
+    pub fn undrained(
+        &self,
+        volumes: &[impl Borrow<Volume>],
+        snapshots: &[impl Borrow<Snapshot>],
+    ) -> (Vec<String>, Vec<String>) {
         let drained = |placement: &Placement| placement.node == self.name && self.is_drained(&placement.pool);
         let (mut moving, mut staying) = (Vec::new(), Vec::new());
-        for volume in volumes {
+        for volume in each::<Volume>(volumes) {
             let serves = volume.placement.node == self.name && volume.lifecycle == Lifecycle::Active;
             if volume.placements().any(drained) {
                 moving.push(volume.name.to_string());
@@ -164,14 +169,18 @@ impl Node {
                 list.push(volume.name.to_string());
             }
         }
-        for snapshot in snapshots.iter().filter(|snapshot| snapshot.placements().any(drained)) {
+        for snapshot in each::<Snapshot>(snapshots).filter(|snapshot| snapshot.placements().any(drained)) {
             moving.push(format!("snapshot {}", snapshot.name));
         }
         (moving, staying)
     }
 
     /// Returns the volumes and snapshots that its drains cannot move now, each as its name with the reason.
-    pub fn drain_obstacles(&self, volumes: &[Volume], snapshots: &[Snapshot]) -> Vec<String> {
+    pub fn drain_obstacles(
+        &self,
+        volumes: &[impl Borrow<Volume>],
+        snapshots: &[impl Borrow<Snapshot>],
+    ) -> Vec<String> {
         const AWAITED: &str = "this pool may have the only good copy of a block, and must be readable for the \
             repair. If its disk is lost, delete the snapshot, or take the pool out of service and abandon it \
             (docs/operate/disks.md)";
@@ -186,9 +195,9 @@ impl Node {
                 _ => None,
             },
         };
-        let volumes =
-            volumes.iter().filter_map(|volume| Some(format!("{}: {}", volume.name, of_volume(volume)?)));
-        let snapshots = snapshots.iter().filter_map(|snapshot| {
+        let volumes = each::<Volume>(volumes)
+            .filter_map(|volume| Some(format!("{}: {}", volume.name, of_volume(volume)?)));
+        let snapshots = each::<Snapshot>(snapshots).filter_map(|snapshot| {
             let placement = snapshot.placements().find(drained)?;
             let why = outage(&snapshot.state).or_else(|| snapshot.replicas().obstacle(self));
             let why = snapshot.awaits_repair_from(placement).then(|| AWAITED.to_owned()).or(why)?;
@@ -205,7 +214,11 @@ impl Node {
     }
 
     /// Describes each evacuation and each replacement of a disk, with what a person has to do.
-    pub fn disk_notices(&self, volumes: &[Volume], snapshots: &[Snapshot]) -> Vec<Problem> {
+    pub fn disk_notices(
+        &self,
+        volumes: &[impl Borrow<Volume>],
+        snapshots: &[impl Borrow<Snapshot>],
+    ) -> Vec<Problem> {
         let notice = |pool: &PoolName| {
             let left = || self.left_in(pool, volumes, snapshots);
             let replacement =
@@ -219,14 +232,20 @@ impl Node {
     fn left_in(
         &self,
         pool: &PoolName,
-        volumes: &[Volume],
-        snapshots: &[Snapshot],
+        volumes: &[impl Borrow<Volume>],
+        snapshots: &[impl Borrow<Snapshot>],
     ) -> (usize, Option<String>) {
         let here = |at: &Placement| at.node == self.name && at.pool == *pool;
-        let volumes: Vec<_> = volumes.iter().filter(|one| one.placements().any(here)).cloned().collect();
-        let snapshots: Vec<_> = snapshots.iter().filter(|one| one.placements().any(here)).cloned().collect();
+        let volumes: Vec<_> = each::<Volume>(volumes).filter(|one| one.placements().any(here)).collect();
+        let snapshots: Vec<_> =
+            each::<Snapshot>(snapshots).filter(|one| one.placements().any(here)).collect();
         (volumes.len() + snapshots.len(), self.drain_obstacles(&volumes, &snapshots).into_iter().min())
     }
+}
+
+/// Returns the records of a list that owns or shares them.
+fn each<'a, T: 'a>(records: &'a [impl Borrow<T>]) -> impl Iterator<Item = &'a T> {
+    records.iter().map(Borrow::borrow)
 }
 
 impl Replication {

@@ -76,7 +76,7 @@ impl<'a> Backups<'a> {
             if backups.wait_until_ready().await.is_ok() {
                 let backups = listed.get_or_init(|| backups);
                 if targets.wait_until_ready().await.is_ok() && volumes.wait_until_ready().await.is_ok() {
-                    self.drive(&targets, backups, volumes, records).await;
+                    self.context.leadership.during(|| self.drive(&targets, backups, volumes, records)).await;
                 }
             }
         };

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use basalt_client::{Client as ControlClient, ClientError};
 use basalt_crds::quiesce::{InvalidMode, Mode};
-use basalt_crds::{FINALIZER, GroupSnapshot, Snapshot, Volume};
+use basalt_crds::{FINALIZER, GroupSnapshot, Snapshot, Volume, pages};
 use basalt_model::InvalidName;
 use basalt_plan::Definition;
 use basalt_plan::group::attempt::{self, AttemptError, Ports as _};
@@ -25,7 +25,6 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::leadership::{Leadership, LeadershipLost};
-use crate::pages;
 use crate::quiesce::Quiescer;
 use crate::reconcile::ReconcileError;
 use crate::store::Store;

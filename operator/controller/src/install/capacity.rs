@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use basalt_crds::StorageCluster;
+use basalt_crds::pages;
 use basalt_crds::storage_cluster::NAME;
 use k8s_openapi::api::storage::v1::CSIStorageCapacity;
 use kube::Client;
 
 use super::{InstallError, Objects, PASS_DEADLINE};
-use crate::pages;
 
 /// Pause between passes. The provisioner refreshes its objects once a minute.
 const PAUSE: Duration = Duration::from_secs(30);

@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Debug;
+use std::ops::Bound;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,29 +14,28 @@ use basalt_client::{Client, ClientError};
 use basalt_crds::{CLAIM_ANNOTATION, MOVE_LABEL, Volume};
 use basalt_model::{Lifecycle, Mutation, Volume as StoredVolume, VolumeId};
 use basalt_plan::claim_record::{Binding, ClaimRecord, VolumeSettings};
-use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt as _;
 use kube::api::{Patch, PatchParams};
-use kube_runtime::watcher::Event;
-use serde::de::DeserializeOwned;
 use serde_json::json;
-use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use tokio::sync::watch;
+use tokio::time::sleep;
 
-use super::{Objects, follow};
+use super::Objects;
+use crate::leadership::Leadership;
+use crate::parts::{Change, Parts};
 
-/// Least time between two rounds.
+/// Pause between two rounds.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Time between two rounds that check all records. A recovery may have cost the control plane its records.
-const REFRESH: Duration = Duration::from_secs(60);
-/// Most volumes that a round reads one by one. A round with more changed records lists all volumes.
-const READS_MAX: usize = 256;
+/// Pause between two steps of the sweep, which repeats a write that has failed.
+const SWEEP_PAUSE: Duration = Duration::from_secs(60);
+/// Volumes in one step of the sweep.
+const SWEEP_STEP: usize = 256;
+/// Volumes of a list that take as long as one read. A round lists all volumes if that is faster.
+const LISTED_PER_READ: usize = 32;
 /// Deadline of the write of one annotation. After it, the round leaves the remaining ones to the next.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Part of each object of a kind that the records need, by [`key`].
-type Parts<T> = RefCell<BTreeMap<String, T>>;
 /// Id of a `Volume` object's data, and the object's settings.
 type Owner = (String, VolumeSettings);
 /// Name of a PersistentVolume's volume, and its binding. A binding is large, so the records share it.
@@ -46,99 +45,154 @@ type Labels = BTreeMap<String, String>;
 /// Settings, binding and the labels of the claim, if that is known, by the id of their volume.
 type Records = BTreeMap<String, (VolumeSettings, Option<Rc<Binding>>, Option<Labels>)>;
 
-/// Keeps the records up to date. Never returns.
-pub(super) async fn run(objects: &Objects, mut clients: watch::Receiver<Option<Client>>) {
-    let (owners, users, changed) = (Parts::default(), Parts::default(), Notify::new());
-    let (claims, labels) = (Parts::default(), |claim: &PersistentVolumeClaim| Some(claim.labels().clone()));
+/// The volumes that the next round visits, and the indexes that lead from a change to them.
+#[derive(Default)]
+struct Agenda {
+    /// Names of the volumes.
+    due: BTreeSet<String>,
+    /// Volumes that have lost a PersistentVolume since their last visit.
+    unbound: BTreeSet<String>,
+    /// Each volume with each of its PersistentVolumes.
+    users: BTreeSet<(String, String)>,
+    /// Each claim with the volume that is bound to it.
+    volumes: BTreeSet<(String, String)>,
+}
+
+impl Agenda {
+    fn note_user(&mut self, Change { key, before, now, is_listed }: Change<'_, User>) {
+        let claim = |(volume, binding): &User| binding.as_ref().map(|it| (claim_key(it), volume.clone()));
+        if let Some(user @ (volume, _)) = before {
+            self.users.remove(&(volume.clone(), key.to_owned()));
+            claim(user).inspect(|pair| _ = self.volumes.remove(pair));
+            self.unbound.extend((now.is_none() && !is_listed).then(|| volume.clone()));
+            self.due.insert(volume.clone());
+        }
+        if let Some(user @ (volume, _)) = now {
+            self.users.insert((volume.clone(), key.to_owned()));
+            self.volumes.extend(claim(user));
+            self.due.insert(volume.clone());
+        }
+    }
+
+    fn note_claim(&mut self, claim: &str) {
+        self.due.extend(paired_with(&self.volumes, claim).cloned());
+    }
+
+    /// Returns the PersistentVolumes of some volumes, by name.
+    fn users_of(&self, volumes: &BTreeSet<String>, all: &BTreeMap<String, User>) -> BTreeMap<String, User> {
+        let names = volumes.iter().flat_map(|volume| paired_with(&self.users, volume));
+        names.filter_map(|name| Some((name.clone(), all.get(name)?.clone()))).collect()
+    }
+}
+
+fn paired_with<'a>(
+    pairs: &'a BTreeSet<(String, String)>,
+    first: &'a str,
+) -> impl Iterator<Item = &'a String> {
+    let from = pairs.range((first.to_owned(), String::new())..);
+    from.take_while(move |pair| pair.0 == first).map(|pair| &pair.1)
+}
+
+fn claim_key(binding: &Binding) -> String {
+    format!("{}/{}", binding.namespace, binding.claim)
+}
+
+/// Caches of the three kinds, and the work that their changes have left.
+#[derive(Default)]
+struct Claims {
+    owners: Parts<Owner>,
+    users: Parts<User>,
+    labels: Parts<Labels>,
+    agenda: RefCell<Agenda>,
+}
+
+/// Keeps the records up to date. Never returns. The caches outlast a lapse of the lease.
+pub(super) async fn run(
+    objects: &Objects,
+    leadership: &Leadership,
+    clients: watch::Receiver<Option<Client>>,
+) {
+    let claims = Claims::default();
+    let agenda = || claims.agenda.borrow_mut();
     let owner =
         |object: &Volume| Some((object.status.as_ref()?.volume_id.clone()?, VolumeSettings::of(object)));
     let user = |object: &PersistentVolume| Binding::of(object).map(|(volume, it)| (volume, it.map(Rc::new)));
-    // Volumes that have lost a PersistentVolume since the last complete round.
-    let unbound = RefCell::new(BTreeSet::new());
-    let unbind = |(volume, _): User| {
-        unbound.borrow_mut().insert(volume);
-        changed.notify_one();
-    };
-    // Ids whose Volume has gone since the last round. The next owner starts without a record.
-    let disowned = RefCell::new(Vec::<String>::new());
-    let disown = |(id, _): Owner| disowned.borrow_mut().push(id);
-    let writing = async {
-        let (mut confirmed, mut refresh_at) = (Records::new(), Instant::now());
+    let labels = |claim: &PersistentVolumeClaim| Some(claim.labels().clone());
+    let rounds = async {
         loop {
-            // A new client may reach members that were recovered.
-            if refresh_at <= Instant::now() || clients.has_changed().unwrap_or(false) {
-                confirmed.clear();
-                refresh_at = Instant::now() + REFRESH;
+            leadership.begun().await;
+            let client = clients.borrow().clone();
+            if let Some(client) = client {
+                claims.round(objects, leadership, &client).await;
             }
-            for id in disowned.take() {
-                confirmed.remove(&id);
-            }
-            let (mut due, client) = (unbound.take(), clients.borrow_and_update().clone());
-            let records = records(&owners.borrow(), &users.borrow(), &claims.borrow(), &due);
-            let changes = unconfirmed(records, &mut confirmed);
-            let is_done = match client {
-                _ if changes.is_empty() => true,
-                Some(client) => write(&client, changes, &mut confirmed)
-                    .await
-                    .inspect_err(|error| tracing::debug!(%error, "claims are not recorded yet"))
-                    .is_ok(),
-                None => false,
-            };
-            due.retain(|volume| !is_done && owners.borrow().contains_key(volume));
-            unbound.borrow_mut().extend(due);
-            let outdated = outdated(&owners.borrow(), &users.borrow(), &claims.borrow());
-            annotate(objects, outdated).await;
-            tokio::time::sleep(PAUSE).await;
-            if is_done {
-                tokio::select! {
-                    () = changed.notified() => (),
-                    () = tokio::time::sleep_until(refresh_at) => (),
-                }
-            }
+            sleep(PAUSE).await;
         }
     };
     tokio::join!(
-        keep::<Volume, _>(objects, &owners, owner, disown, &changed),
-        keep::<PersistentVolume, _>(objects, &users, user, unbind, &changed),
-        keep::<PersistentVolumeClaim, _>(objects, &claims, labels, drop, &changed),
-        writing,
+        claims.owners.keep(objects.global(), owner, |it| _ = agenda().due.insert(it.key.to_owned())),
+        claims.users.keep(objects.global(), user, |change| agenda().note_user(change)),
+        claims.labels.keep(objects.global(), labels, |change| agenda().note_claim(change.key)),
+        claims.sweep(clients.clone()),
+        rounds,
     );
 }
 
-/// Watches a kind, and keeps the part that `take` returns of each object. `end` gets the last part of an
-/// object that is deleted, or has none any more.
-async fn keep<K, T: PartialEq>(
-    objects: &Objects,
-    parts: &Parts<T>,
-    take: fn(&K) -> Option<T>,
-    end: impl Fn(T),
-    changed: &Notify,
-) where
-    K: kube::Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
-{
-    let events = follow(objects.global::<K>()).for_each(|event| {
-        let mut parts = parts.borrow_mut();
-        match event {
-            Ok(Event::Init) => parts.clear(),
-            Ok(Event::InitApply(object) | Event::Apply(object)) => match take(&object) {
-                Some(part) if parts.get(&key(&object)) == Some(&part) => (),
-                Some(part) => {
-                    parts.insert(key(&object), part);
-                    changed.notify_one();
-                }
-                None => parts.remove(&key(&object)).into_iter().for_each(&end),
-            },
-            Ok(Event::Delete(object)) => parts.remove(&key(&object)).into_iter().for_each(&end),
-            Ok(Event::InitDone) | Err(_) => (),
-        }
-        std::future::ready(())
-    });
-    events.await;
-}
+impl Claims {
+    /// Visits the volumes that are due. Those that need another visit stay due.
+    async fn round(&self, objects: &Objects, leadership: &Leadership, client: &Client) {
+        let (due, mut unbound) = {
+            let mut agenda = self.agenda.borrow_mut();
+            (std::mem::take(&mut agenda.due), std::mem::take(&mut agenda.unbound))
+        };
+        let (records, outdated, count) = {
+            let (owners, labels) = (self.owners.all(), self.labels.all());
+            let users = self.agenda.borrow().users_of(&due, &self.users.all());
+            (records(&owners, &users, &labels, &unbound), outdated(&owners, &users, &labels), owners.len())
+        };
+        let work = async {
+            let written = write(client, records, count).await;
+            let late = annotate(objects, outdated).await;
+            let written = written.inspect_err(|error| tracing::debug!(%error, "claims are not recorded yet"));
+            written.ok().map(|written| &written | &late)
+        };
+        let again = tokio::select! {
+            biased;
+            () = leadership.ended() => None,
+            again = work => again,
+        };
+        let (again, mut agenda) = (again.unwrap_or(due), self.agenda.borrow_mut());
+        unbound.retain(|volume| again.contains(volume));
+        agenda.unbound.extend(unbound);
+        agenda.due.extend(again);
+    }
 
-/// Returns the name of an object, after its namespace if it has one.
-fn key(object: &impl kube::Resource) -> String {
-    object.namespace().map(|namespace| namespace + "/").unwrap_or_default() + &object.name_any()
+    /// Makes a few volumes due at each step, and all after a recovery of the control plane, which may have
+    /// cost it its records.
+    async fn sweep(&self, mut clients: watch::Receiver<Option<Client>>) {
+        let (mut after, mut origin) = (Bound::Unbounded, None);
+        loop {
+            let client = clients.borrow_and_update().clone();
+            if let Some(client) = client
+                && let Ok(status) = client.cluster_status().await
+            {
+                let seen = Some((status.cluster, status.incarnation));
+                let (from, count) = match std::mem::replace(&mut origin, seen) == seen {
+                    true => (after, SWEEP_STEP),
+                    false => (Bound::Unbounded, usize::MAX),
+                };
+                let owners = self.owners.all();
+                let names = owners.range((from, Bound::Unbounded)).take(count).map(|(name, _)| name.clone());
+                let names = Vec::from_iter(names);
+                after = names.get(count - 1).cloned().map_or(Bound::Unbounded, Bound::Excluded);
+                self.agenda.borrow_mut().due.extend(names);
+            }
+            // A new client may reach members that were recovered.
+            tokio::select! {
+                Ok(()) = clients.changed() => (),
+                () = sleep(SWEEP_PAUSE) => (),
+            }
+        }
+    }
 }
 
 /// Returns the parts of the records. Of two PersistentVolumes for one volume, a bound one wins.
@@ -154,7 +208,7 @@ fn records(
         if let Some((id, settings)) = owners.get(volume)
             && (binding.is_some() || !records.contains_key(id))
         {
-            let labels = binding.and_then(|it| claims.get(&format!("{}/{}", it.namespace, it.claim)));
+            let labels = binding.and_then(|it| claims.get(&claim_key(it)));
             records.insert(id.clone(), (settings.clone(), binding.cloned(), labels.cloned()));
         }
     }
@@ -169,7 +223,7 @@ fn outdated(
     claims: &BTreeMap<String, Labels>,
 ) -> BTreeMap<String, String> {
     let bound = users.values().filter_map(|(volume, binding)| {
-        let claim = binding.as_ref().map(|it| format!("{}/{}", it.namespace, it.claim))?;
+        let claim = claim_key(binding.as_ref()?);
         (!claims.get(&claim)?.contains_key(MOVE_LABEL)).then(|| (volume.clone(), claim))
     });
     // The map holds one claim for each volume, so that two claims of one volume do not take turns.
@@ -180,10 +234,10 @@ fn outdated(
     bound
 }
 
-/// Writes each claim into the annotation of its Volume.
-async fn annotate(objects: &Objects, claims: BTreeMap<String, String>) {
+/// Writes each claim into the annotation of its Volume. Returns the volumes that a timeout has left.
+async fn annotate(objects: &Objects, mut claims: BTreeMap<String, String>) -> BTreeSet<String> {
     let (api, params) = (objects.global::<Volume>(), PatchParams::default());
-    for (volume, claim) in claims {
+    while let Some((volume, claim)) = claims.pop_first() {
         let patch = Patch::Merge(json!({"metadata": {"annotations": {CLAIM_ANNOTATION: claim}}}));
         match tokio::time::timeout(DEADLINE, api.patch(&volume, &params, &patch)).await {
             Ok(Ok(_)) => (),
@@ -191,28 +245,22 @@ async fn annotate(objects: &Objects, claims: BTreeMap<String, String>) {
             Ok(Err(error)) => tracing::warn!(volume, %error, "a Volume does not name its claim yet"),
             Err(_) => {
                 tracing::warn!(volume, "a Volume does not name its claim yet: the write timed out");
-                return;
+                return claims.into_keys().chain([volume]).collect();
             }
         }
     }
+    BTreeSet::new()
 }
 
-/// Returns the records that differ from the confirmed ones, and forgets each confirmation that is outdated.
-fn unconfirmed(mut records: Records, confirmed: &mut Records) -> Records {
-    confirmed.retain(|id, parts| records.get(id) == Some(&*parts));
-    records.retain(|id, _| !confirmed.contains_key(id));
-    records
-}
-
-/// Stores the records that differ, and adds those that were stored already to `confirmed`. A record that is
-/// written now is read again in the next round, because the Volume's own loop writes the same text.
+/// Stores the records that differ, of a cluster with `count` volumes. Returns the names of their volumes,
+/// which the next round reads again, because the Volume's own loop writes the same text.
 async fn write(
     control: &impl Volumes,
     mut records: Records,
-    confirmed: &mut Records,
-) -> Result<(), ClientError> {
-    let mut volumes = Vec::new();
-    if confirmed.is_empty() || records.len() > READS_MAX {
+    count: usize,
+) -> Result<BTreeSet<String>, ClientError> {
+    let (mut volumes, mut written) = (Vec::new(), BTreeSet::new());
+    if records.len() * LISTED_PER_READ > count {
         volumes = control.read_all().await?;
     } else {
         for id in records.keys().filter_map(|id| id.parse::<VolumeId>().ok()) {
@@ -220,25 +268,23 @@ async fn write(
         }
     }
     for volume in volumes.into_iter().filter(|volume| volume.lifecycle == Lifecycle::Active) {
-        let Some((id, parts)) = records.remove_entry(&volume.id.to_string()) else { continue };
-        let (settings, binding, labels) = parts.clone();
+        let Some((settings, binding, labels)) = records.remove(&volume.id.to_string()) else { continue };
         let binding = binding.map(Rc::unwrap_or_clone);
         let claim_labels = labels.unwrap_or_else(|| ClaimRecord::of(&volume).claim_labels);
         let record = ClaimRecord { volume: settings, binding, claim_labels, is_plain: false }.encode();
         if volume.claim_record.as_ref().is_some_and(|it| it.as_str() == record) {
-            confirmed.insert(id, parts);
             continue;
         }
         let change = Mutation::SetClaimRecord { name: volume.name.clone(), uid: volume.uid, record };
         match control.store(&change).await {
-            Ok(()) => (),
+            Ok(()) => _ = written.insert(volume.name.to_string()),
             Err(error @ ClientError::Unavailable { .. }) => return Err(error),
             Err(error) => {
                 tracing::warn!(volume = %volume.name, %error, "the claim of a volume was not recorded")
             }
         }
     }
-    Ok(())
+    Ok(written)
 }
 
 /// Calls of a round to the control plane.
@@ -296,42 +342,46 @@ mod tests {
         }
     }
 
-    /// Plays a round, and returns the numbers of its lists, reads and writes.
-    async fn round(control: &Counting, records: &Records, confirmed: &mut Records) -> [usize; 3] {
-        let changes = unconfirmed(records.clone(), confirmed);
-        write(control, changes, confirmed).await.unwrap();
-        control.calls.take()
-    }
-
-    fn relabel(records: &mut Records, count: usize, value: &str) {
-        for (_, _, labels) in records.values_mut().take(count) {
-            *labels = Some(Labels::from([("tier".to_owned(), value.to_owned())]));
-        }
-    }
-
     #[tokio::test]
-    async fn a_round_reads_only_the_volumes_whose_records_have_changed() {
-        let volumes: Vec<StoredVolume> = (1..=300).map(|number| volume(number, "n")).collect();
-        let mut records: Records =
-            volumes.iter().map(|it| (it.id.to_string(), (VolumeSettings::default(), None, None))).collect();
-        let control = Counting { volumes: RefCell::new(volumes), calls: RefCell::default() };
-        let mut confirmed = Records::new();
-        assert_eq!(round(&control, &records, &mut confirmed).await, [1, 0, 300]);
-        assert_eq!(round(&control, &records, &mut confirmed).await, [1, 0, 0]);
+    async fn a_round_reads_only_its_own_volumes_unless_a_list_is_faster() {
+        let volumes: Vec<StoredVolume> = (1..=320).map(|number| volume(number, "n")).collect();
+        let control = Counting { volumes: RefCell::new(volumes.clone()), calls: RefCell::default() };
+        // Returns the numbers of lists, reads and writes.
+        let round = async |count: usize, tier: &str| {
+            let parts =
+                (VolumeSettings::default(), None, Some([("tier".to_owned(), tier.to_owned())].into()));
+            let records = volumes[..count].iter().map(|it| (it.id.to_string(), parts.clone())).collect();
+            let again = write(&control, records, volumes.len()).await.unwrap();
+            assert_eq!(again.len(), control.calls.borrow()[2]);
+            control.calls.take()
+        };
+        assert_eq!(round(320, "gold").await, [1, 0, 320]);
+        assert_eq!(round(320, "gold").await, [1, 0, 0]);
+        assert_eq!(round(10, "silver").await, [0, 10, 10]);
+        assert_eq!(round(10, "silver").await, [0, 10, 0]);
+        assert_eq!(round(0, "silver").await, [0, 0, 0]);
+    }
 
-        relabel(&mut records, 1, "gold");
-        for expected in [[0, 1, 1], [0, 1, 0], [0, 0, 0]] {
-            assert_eq!(round(&control, &records, &mut confirmed).await, expected);
+    #[test]
+    fn a_change_makes_only_its_volume_due_and_only_a_seen_deletion_unbinds_it() {
+        let user = |number: u8| -> User {
+            let binding = json!({"namespace": "shop", "claim": format!("claim-{number}")});
+            (format!("volume-{number}"), Some(Rc::new(serde_json::from_value(binding).unwrap())))
+        };
+        let users: BTreeMap<_, _> = (0..100).map(|number| (format!("pv-{number}"), user(number))).collect();
+        let mut agenda = Agenda::default();
+        for (key, user) in &users {
+            agenda.note_user(Change { key, before: None, now: Some(user), is_listed: true });
         }
+        assert_eq!(std::mem::take(&mut agenda.due).len(), 100);
 
-        // A refresh finds a record that the control plane has lost.
-        control.volumes.borrow_mut()[7].claim_record = None;
-        confirmed.clear();
-        assert_eq!(round(&control, &records, &mut confirmed).await, [1, 0, 1]);
-        assert_eq!(round(&control, &records, &mut confirmed).await, [0, 1, 0]);
-
-        relabel(&mut records, READS_MAX + 1, "silver");
-        assert_eq!(round(&control, &records, &mut confirmed).await, [1, 0, READS_MAX + 1]);
+        agenda.note_claim("shop/claim-1");
+        assert_eq!(Vec::from_iter(agenda.users_of(&agenda.due, &users).keys()), ["pv-1"]);
+        agenda.note_user(Change { key: "pv-2", before: Some(&user(2)), now: None, is_listed: true });
+        agenda.note_user(Change { key: "pv-3", before: Some(&user(3)), now: None, is_listed: false });
+        assert_eq!(Vec::from_iter(&agenda.due), ["volume-1", "volume-2", "volume-3"]);
+        assert_eq!(Vec::from_iter(&agenda.unbound), ["volume-3"]);
+        assert_eq!((agenda.users.len(), agenda.volumes.len()), (98, 98));
     }
 
     /// Returns the claim that a volume with this annotation gets, while it is bound to these claims.

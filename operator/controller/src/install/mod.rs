@@ -137,17 +137,27 @@ pub async fn run(installation: Installation, shutdown: impl Future<Output = ()>)
     let (mut drains, latest) =
         (Drains::new(kube.clone(), &lease.namespace, &lease.identity), clients.subscribe());
     let mut installer = Installer::new(objects.clone(), manifest, Connection::new(clients)?, &lease.identity);
-    let mut election = Election::new(kube, lease.clone(), Leadership::new());
+    let leadership = Leadership::new();
+    let mut election = Election::new(kube, lease.clone(), leadership.clone());
     let work = async {
         loop {
             match tokio::time::timeout(lease.duration, election.try_acquire()).await {
                 Ok(Ok(true)) => tokio::select! {
                     biased;
-                    lost = election.keep() => tracing::warn!(?lost, "the installer's lease is lost"),
-                    () = lead(&mut installer, (&mut drains, &latest), &objects, &gate) => (),
-                    () = uninstall_guard::run(&objects) => (),
-                    () = capacity::run(&objects) => (),
-                    () = claims::run(&objects, for_claims.clone()) => (),
+                    lost = election.keep(|_| ()) => tracing::warn!(?lost, "the installer's lease is lost"),
+                    () = async {
+                        loop {
+                            leadership.begun().await;
+                            tokio::select! {
+                                biased;
+                                () = leadership.ended() => tracing::warn!("the installer's lease has lapsed"),
+                                () = lead(&mut installer, (&mut drains, &latest), &objects, &gate) => break,
+                                () = uninstall_guard::run(&objects) => break,
+                                () = capacity::run(&objects) => break,
+                            }
+                        }
+                    } => (),
+                    () = claims::run(&objects, &leadership, for_claims.clone()) => (),
                 },
                 // A standby is ready, or its Deployment would never end the process before it.
                 Ok(Ok(false)) => gate.open(),

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use basalt_crds::{ADDRESS_ANNOTATION, StorageNode};
+use basalt_crds::{ADDRESS_ANNOTATION, StorageNode, pages};
 use basalt_install::{
     Action, Candidate, LocalVolume, MachinesView, Memory, NodeAction, Observed, Plan, Timers, digest, plan,
 };
@@ -15,7 +15,6 @@ use kube::api::{ListParams, Patch, PatchParams};
 use serde_json::json;
 
 use super::{Connection, InstallError, Objects};
-use crate::pages;
 
 /// Longest gap between two passes over which timers go on. Nobody has watched their conditions meanwhile.
 const GAP_MAX: Duration = Duration::from_secs(60);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use basalt_crds::FIELD_MANAGER;
+use basalt_crds::pages;
 use basalt_install::SELECTOR;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
@@ -15,7 +16,6 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::InstallError;
-use crate::pages;
 
 /// The chart's ClusterRole that owns all that the installer makes. No clean-up of a namespace or of CRDs
 /// takes it away.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use basalt_crds::replication::ReplicationDefaults;
 use basalt_crds::storage_cluster::{ClusterPhase, NAME};
 use basalt_crds::{
-    FIELD_MANAGER, Retention, StorageCluster, StorageClusterStatus, StorageNode, ZONE_LABEL, firewall,
+    FIELD_MANAGER, Retention, StorageCluster, StorageClusterStatus, StorageNode, ZONE_LABEL, firewall, pages,
 };
 use basalt_install::repair::RECOVERY_ANNOTATION;
 use basalt_install::{Action, Detail, MEMBERS_ANNOTATION, Observed, Plan, RELEASE, TestStep, digest, failed};
@@ -24,7 +24,6 @@ use super::certificates::{Certificates, Subject};
 use super::nodes::{self, Planner};
 use super::{Connection, InstallError, Objects};
 use crate::events::Recorder;
-use crate::pages;
 
 /// Annotation of the StorageCluster: the digest of the manifest that was applied last. Edits last until the
 /// manifest changes.

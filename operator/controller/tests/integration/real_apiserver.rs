@@ -249,7 +249,7 @@ async fn one_leads_at_a_time() {
     assert!(first_leadership.deadline().is_some() && second_leadership.deadline().is_none());
 
     // While the first one renews, the second never gets it.
-    let kept = tokio::time::timeout(Duration::from_secs(10), first.keep()).await;
+    let kept = tokio::time::timeout(Duration::from_secs(10), first.keep(|_| ())).await;
     assert!(kept.is_err(), "the lease was lost: {kept:?}");
     assert!(!second.try_acquire().await.unwrap());
 
@@ -260,7 +260,7 @@ async fn one_leads_at_a_time() {
     .await
     .unwrap();
     assert!(first_leadership.deadline().is_none(), "both may act");
-    assert_eq!(first.keep().await, Lost::Expired);
+    assert_eq!(first.keep(|_| ()).await, Lost::Taken);
     assert!(!first.try_acquire().await.unwrap());
 
     second.release().await.unwrap();
@@ -296,7 +296,7 @@ async fn an_apiserver_that_was_emptied_or_restored_ends_the_lease() {
         (leadership.deadline() > first_deadline).then_some(()).ok_or("its deadline is the first one")
     });
     tokio::select! {
-        lost = election.keep() => panic!("the lease was lost with nothing else: {lost:?}"),
+        lost = election.keep(|_| ()) => panic!("the lease was lost with nothing else: {lost:?}"),
         renewed = renewal => renewed.unwrap(),
     }
     // An apiserver takes as long to start as the machine likes, so that time does not count against the
@@ -305,12 +305,12 @@ async fn an_apiserver_that_was_emptied_or_restored_ends_the_lease() {
     // The lease was renewed once, so the state that is put back is older.
     fixture.restore(&copy).unwrap();
     discount_the_restart();
-    assert_eq!(election.keep().await, Lost::Forgotten);
+    assert_eq!(election.keep(|_| ()).await, Lost::Forgotten);
     assert!(leadership.deadline().is_none());
 
     assert!(election.try_acquire().await.unwrap(), "it is free for everybody, or ours");
     fixture.wipe().unwrap();
     discount_the_restart();
-    assert_eq!(election.keep().await, Lost::Forgotten);
+    assert_eq!(election.keep(|_| ()).await, Lost::Forgotten);
     assert!(election.try_acquire().await.unwrap());
 }

@@ -11,7 +11,7 @@ use basalt_crds::quiesce::MODE_ANNOTATION;
 use basalt_crds::{Condition, Volume};
 use basalt_model::VolumeId;
 use kube::ResourceExt;
-use kube::api::GetParams;
+use kube::api::{GetParams, ListParams};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -191,7 +191,13 @@ async fn check_first(call: &Call, parameters: &BTreeMap<String, String>) -> Resu
 }
 
 async fn objects(call: &Call, handle: Handle<'_>) -> Result<Vec<Backup>, Status> {
-    call.backups.list(|backup| (Handle::of(&backup) == Some(handle)).then_some(backup)).await
+    let mut found = BTreeMap::new();
+    for field in ["spec.backupId", "status.backupId"] {
+        let params = ListParams::default().fields(&format!("{field}={}", handle.id));
+        let named = |it: Backup| (Handle::of(&it) == Some(handle)).then(|| (it.name_any(), it));
+        found.extend(call.backups.list(params, named).await?);
+    }
+    Ok(found.into_values().collect())
 }
 
 fn adopted_name(handle: Handle<'_>) -> String {

@@ -8,7 +8,7 @@ use basalt_crds::group_snapshot::GROUP_LABEL;
 use basalt_crds::quiesce::OUTCOME_ANNOTATION;
 use basalt_crds::{Backup, BackupSpec};
 use kube::ResourceExt;
-use kube::api::GetParams;
+use kube::api::{GetParams, ListParams};
 use serde_json::Value;
 use tonic::Status;
 
@@ -104,9 +104,12 @@ async fn handles(call: &Call, name: &str, given: &[String]) -> Result<BTreeSet<S
 }
 
 async fn labelled(call: &Call, name: &str) -> Result<Vec<Backup>, Status> {
-    let is_own =
-        |it: &Backup| it.is_made_by_driver() && it.labels().get(GROUP_LABEL).is_some_and(|of| of == name);
-    call.backups.list(|backup| is_own(&backup).then_some(backup)).await
+    // No other name is the value of a label, or fit for a selector.
+    if !is_object_name(name) || name.len() > 63 {
+        return Ok(Vec::new());
+    }
+    let of_group = ListParams::default().labels(&format!("{GROUP_LABEL}={name}"));
+    call.backups.list(of_group, |backup| backup.is_made_by_driver().then_some(backup)).await
 }
 
 /// Takes the group, and creates the Backups that it lacks. Each has the name of its Snapshot.

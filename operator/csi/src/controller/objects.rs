@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::pin::pin;
 
+use basalt_crds::pages::{self, PAGE_SIZE};
 use basalt_crds::{Condition, MANAGED_BY_CSI, Snapshot, Volume};
 use futures::StreamExt;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
@@ -27,8 +28,6 @@ const NAME_BYTES_MAX: usize = 63;
 /// deletions.
 const TOKEN_PREFIX: &str = "after:";
 
-/// Objects in one answer of the apiserver.
-const LIST_PAGE_SIZE: u32 = 500;
 /// Time for which calls wait out a refusal that can end by itself, as when a storage node restarts. Then the
 /// refusal is final, so that a deleted claim leaves no object that waits for ever.
 const PASSING_TIME_MAX: SignedDuration = SignedDuration::from_mins(5);
@@ -247,17 +246,14 @@ impl<K: Object> Objects<K> {
         Ok(Some(object))
     }
 
-    /// Returns what `choose` makes of all objects. Only one page of them is in memory at a time.
-    pub(super) async fn list<T>(&self, choose: impl Fn(K) -> Option<T>) -> Result<Vec<T>, Status> {
-        let (mut chosen, mut params) = (Vec::new(), ListParams::default().limit(LIST_PAGE_SIZE));
-        loop {
-            let page = self.api.list(&params).await.map_err(apiserver)?;
-            chosen.extend(page.items.into_iter().filter_map(&choose));
-            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
-            if params.continue_token.is_none() {
-                return Ok(chosen);
-            }
-        }
+    /// Returns what `choose` makes of the objects that `params` finds. Only one page of them is in memory at
+    /// a time.
+    pub(super) async fn list<T>(
+        &self,
+        params: ListParams,
+        choose: impl Fn(K) -> Option<T>,
+    ) -> Result<Vec<T>, Status> {
+        pages::select(self.api.clone(), params, choose).await.map_err(apiserver)
     }
 
     /// Returns one page of the apiserver's list, and the token of the next page.
@@ -265,8 +261,8 @@ impl<K: Object> Objects<K> {
     /// A page is bounded even if the caller sets no limit, because gRPC clients take only 4 MiB by default.
     /// The attacher follows the tokens (external-attacher, `pkg/attacher/lister.go`).
     pub(super) async fn page(&self, entries_max: i32, token: &str) -> Result<(Vec<K>, String), Status> {
-        let limit = Some(entry_limit(entries_max)?).filter(|limit| (1..LIST_PAGE_SIZE).contains(limit));
-        let mut params = ListParams::default().limit(limit.unwrap_or(LIST_PAGE_SIZE));
+        let limit = Some(entry_limit(entries_max)?).filter(|limit| (1..PAGE_SIZE).contains(limit));
+        let mut params = ListParams::default().limit(limit.unwrap_or(PAGE_SIZE));
         params.continue_token = (!token.is_empty()).then(|| token.to_owned());
         match self.api.list(&params).await {
             Ok(page) => Ok((page.items, page.metadata.continue_.unwrap_or_default())),

@@ -91,8 +91,8 @@ pub(super) async fn list(
             found => Vec::from_iter(backups::describe(&found?)),
         },
         ("", None) => {
-            let backups = call.backups.list(|backup| backups::describe(&backup)).await?;
-            [call.snapshots.list(listed).await?, backups].concat()
+            let backups = call.backups.list(Default::default(), |backup| backups::describe(&backup)).await?;
+            [call.snapshots.list(Default::default(), listed).await?, backups].concat()
         }
         (name, None) => Vec::from_iter(call.snapshots.get(name).await?.and_then(listed)),
     };

@@ -354,7 +354,9 @@ impl<'a> Pass<'a> {
     /// Returns the snapshot to copy: by its id once the status has one, because a name can be reused.
     pub(super) fn snapshot_of(&self, backup: &Backup, id: BackupId) -> Option<&'a Snapshot> {
         match backup.status.as_ref().and_then(|status| status.snapshot_id.as_ref()) {
-            Some(recorded) => self.view.records.snapshots.get(&recorded.parse::<VolumeId>().ok()?),
+            Some(recorded) => {
+                self.view.records.snapshots.get(&recorded.parse::<VolumeId>().ok()?).map(AsRef::as_ref)
+            }
             None if backup.spec.snapshot.is_some() => self.named_snapshot(backup),
             None => self.internal.get(snapshot_name(id).as_str()).copied(),
         }
@@ -366,7 +368,7 @@ impl<'a> Pass<'a> {
 
     fn named_snapshot(&self, backup: &Backup) -> Option<&'a Snapshot> {
         let wanted = backup.spec.snapshot.as_deref()?;
-        let mut all = self.view.records.snapshots.values();
+        let mut all = self.view.records.snapshots.values().map(|it| &**it);
         all.find(|it| it.name.as_str() == wanted && it.lifecycle == Lifecycle::Active && !it.is_internal())
     }
 }

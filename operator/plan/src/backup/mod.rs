@@ -84,9 +84,9 @@ pub struct Records<'a> {
     /// All nodes.
     pub nodes: &'a BTreeMap<NodeName, Node>,
     /// All volumes.
-    pub volumes: &'a BTreeMap<VolumeId, Volume>,
+    pub volumes: &'a BTreeMap<VolumeId, Arc<Volume>>,
     /// All snapshots.
-    pub snapshots: &'a BTreeMap<VolumeId, Snapshot>,
+    pub snapshots: &'a BTreeMap<VolumeId, Arc<Snapshot>>,
 }
 
 /// State machine that drives all backups and restores.
@@ -145,7 +145,7 @@ impl<'a> Pass<'a> {
         let internal = view.records.snapshots.values().filter(|snapshot| snapshot.is_internal());
         Self {
             view,
-            internal: internal.map(|snapshot| (snapshot.name.as_str(), snapshot)).collect(),
+            internal: internal.map(|snapshot| (snapshot.name.as_str(), &**snapshot)).collect(),
             turns: BTreeSet::new(),
             load: BTreeMap::new(),
             earlier,
@@ -188,6 +188,7 @@ impl<'a> Pass<'a> {
             .into_iter()
             .chain(volumes.values())
             .find(|it| it.lifecycle == Lifecycle::Active && it.is_or_was(id))
+            .map(Arc::as_ref)
     }
 
     fn is_live(&self, node: &NodeName) -> bool {

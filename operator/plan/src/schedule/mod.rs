@@ -46,7 +46,7 @@ const FAILURES_MAX: usize = 10;
 /// Length at which the message of a failure is cut.
 const MESSAGE_CHARS_MAX: usize = 400;
 
-/// Objects that schedules depend on. Volumes and snapshots may come from a cache that lags.
+/// Objects that schedules depend on. All but `imported` may come from caches that lag.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
     /// All Volumes by name.
@@ -96,6 +96,14 @@ pub enum Action {
     DeleteBackup(Arc<Backup>),
     /// Adds annotations to a Volume, unless it has changed.
     Annotate(Arc<Volume>, BTreeMap<String, String>),
+}
+
+impl Action {
+    /// Returns true if it deletes a snapshot or a backup.
+    #[must_use]
+    pub fn is_deletion(&self) -> bool {
+        matches!(self, Self::Delete(_) | Self::DeleteBackup(_))
+    }
 }
 
 /// Returns true if a plan is worth its observations now.

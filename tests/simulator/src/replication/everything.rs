@@ -204,12 +204,12 @@ impl World {
         self.users.kept.clear();
         self.delete_all();
         self.await_answers()?;
-        for snapshot in self.state.snapshots().to_map().into_values() {
+        for snapshot in self.state.snapshots().clone().values().cloned() {
             if !self.delete_snapshot_object(&snapshot.name) {
                 self.ask(Mutation::DeleteSnapshot { name: snapshot.name, uid: snapshot.uid });
             }
         }
-        for volume in self.state.volumes().to_map().into_values().filter(|volume| !volume.is_going()) {
+        for volume in self.state.volumes().clone().values().filter(|volume| !volume.is_going()).cloned() {
             let (name, uid, retention) = (volume.name, volume.uid, Some(RunningTime(0)));
             if volume.lifecycle == Lifecycle::Released {
                 let spec = VolumeSpec { size: volume.size, source: None, ..volume.spec };

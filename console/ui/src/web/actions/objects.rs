@@ -7,7 +7,7 @@ use kube::api::{Api, DynamicObject};
 use serde_json::Value;
 
 use super::ActionError;
-use crate::kubernetes::{DRIVER, Kind, list_all, text};
+use crate::kubernetes::{DRIVER, Kind, text};
 
 /// Annotation of the VolumeSnapshotClass that a driver uses by default.
 const DEFAULT_SNAPSHOT_CLASS: &str = "snapshot.storage.kubernetes.io/is-default-class";
@@ -128,7 +128,7 @@ pub(super) async fn claim_snapshot_of(kube: &kube::Client, name: &str) -> Result
 
 /// Lists a kind. Without its definition there are no objects.
 pub(super) async fn list(kube: &kube::Client, kind: Kind) -> Result<Vec<DynamicObject>, ActionError> {
-    match list_all(kind.api(kube, None)).await {
+    match basalt_crds::pages::all(kind.api(kube, None)).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
         other => Ok(other?),
     }

@@ -164,6 +164,7 @@ impl Rig {
         let (targets, backups) = (self.list::<BackupTarget>("BackupTarget"), self.list::<Backup>("Backup"));
         let (objects, mut snapshots) = (self.list("Volume"), state.snapshots().to_map());
         for (id, snapshot) in &mut snapshots {
+            let snapshot = Arc::make_mut(snapshot);
             snapshot.epoch.incarnation += self.restores;
             if let Some(state) = &self.snapshot_state {
                 snapshot.state = state.clone();

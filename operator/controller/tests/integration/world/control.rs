@@ -171,8 +171,8 @@ impl ControlPlane for Control {
         self.read(|state| state.nodes().get(name).cloned())
     }
 
-    async fn volumes_on(&self, node: &NodeName) -> Result<Vec<Volume>, ControlPlaneError> {
-        self.read(|state| state.volumes_on(node).cloned().collect())
+    async fn volumes_on(&self, node: &NodeName) -> Result<Vec<Arc<Volume>>, ControlPlaneError> {
+        self.read(|state| state.volumes_on(node).cloned().map(Arc::new).collect())
     }
 
     async fn volume(&self, name: &VolumeName) -> Result<Option<Volume>, ControlPlaneError> {
@@ -194,8 +194,8 @@ impl ControlPlane for Control {
         self.read(|state| state.snapshots().get(&id).cloned())
     }
 
-    async fn snapshots_on(&self, node: &NodeName) -> Result<Vec<Snapshot>, ControlPlaneError> {
-        self.read(|state| state.snapshots_on(node).cloned().collect())
+    async fn snapshots_on(&self, node: &NodeName) -> Result<Vec<Arc<Snapshot>>, ControlPlaneError> {
+        self.read(|state| state.snapshots_on(node).cloned().map(Arc::new).collect())
     }
 
     async fn trashed(&self, id: VolumeId) -> Result<Option<TrashItem>, ControlPlaneError> {

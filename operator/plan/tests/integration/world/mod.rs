@@ -597,8 +597,8 @@ impl Control {
         let volumes = trash.entries().keys().filter_map(|id| Some((*id, trash.volume(*id)?.clone())));
         self.see(ObservedNode {
             node: self.state.nodes().get(&name).cloned(),
-            volumes: self.state.volumes_on(&name).cloned().collect(),
-            snapshots: self.state.snapshots_on(&name).cloned().collect(),
+            volumes: self.state.volumes_on(&name).cloned().map(Into::into).collect(),
+            snapshots: self.state.snapshots_on(&name).cloned().map(Into::into).collect(),
             trash: ObservedTrash {
                 items: trash.after(None).map(|entry| trash.item(entry)).collect(),
                 nodes: self.state.nodes().values().cloned().collect(),

@@ -38,7 +38,7 @@ automountServiceAccountToken: false
   - {apiGroups: [basalt.storage], resources: [schedules], verbs: [list]}
   - {apiGroups: [basalt.storage], resources: [schedules/status], verbs: [patch]}
   - {apiGroups: [basalt.storage], resources: [snapshots], verbs: [create, delete]}
-  - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [list]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [list, watch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [list]}
   # A snapshot waits only for nodes that can sync its volume.
   - {apiGroups: [""], resources: [nodes], verbs: [list]}

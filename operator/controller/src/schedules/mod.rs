@@ -3,16 +3,17 @@
 //! The loop polls, so it follows a clock that leaps. It has no part in the operator's readiness: a missing
 //! definition or permission stops only the schedules.
 
+mod claims;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use basalt_crds::{Backup, FIELD_MANAGER, GROUP, Schedule, Snapshot, Volume};
+use basalt_crds::{Backup, FIELD_MANAGER, GROUP, Schedule, Snapshot, Volume, pages};
 use basalt_model::FeatureLevel;
-use basalt_plan::schedule::{ACTION_SECONDS_MAX, Action, Clocks, Observed, Plan, claims, needs_plan, plan};
+use basalt_plan::schedule::{ACTION_SECONDS_MAX, Action, Clocks, Observed, Plan, needs_plan, plan};
 use basalt_plan::{Event, EventKind};
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{
     ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ObjectMeta, Patch, PatchParams, PostParams,
@@ -27,7 +28,8 @@ use crate::backups::Listed;
 use crate::control_plane::ControlPlane;
 use crate::events::Recorder;
 use crate::leadership::{Leadership, LeadershipLost};
-use crate::{meters, pages};
+use crate::meters;
+use claims::Claims;
 
 /// Pause between two passes.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -45,6 +47,8 @@ pub struct Schedules {
     leadership: Leadership,
     /// Filled by the loop of the backups.
     pub(crate) backups: Listed,
+    /// Watched from the first plan on, so a cluster without schedules does not pay for it.
+    claims: Option<Claims>,
     /// Feature level of the cluster at the start of the pass, if it is known.
     level: Option<FeatureLevel>,
     /// By the UID of the schedule.
@@ -83,6 +87,7 @@ impl Schedules {
             kube,
             leadership,
             backups: Listed::default(),
+            claims: None,
             level: None,
             progress: BTreeMap::new(),
         }
@@ -97,6 +102,7 @@ impl Schedules {
     ) {
         let mut was_absent = false;
         loop {
+            self.leadership.begun().await;
             // The level is 0 until the control plane has answered.
             self.level = Some(control.level()).filter(|level| level.0 > 0);
             let outcome = self.pass(&|| (volumes.state(), snapshots.state()), Timestamp::now()).await;
@@ -125,21 +131,31 @@ impl Schedules {
         }
         let mut schedules = listed?;
         schedules.retain(|schedule| schedule.metadata.deletion_timestamp.is_none());
-        let (earlier, mut shared) = (std::mem::take(&mut self.progress), None);
+        let (earlier, mut shared, mut has_contents) = (std::mem::take(&mut self.progress), None, false);
         for schedule in &schedules {
             let first = Progress { counted: Instant::now(), is_busy: true };
             let mut progress = earlier.get(&schedule.uid()).copied().unwrap_or(first);
             let counted = progress.counted;
             let clocks = || Clocks { now, elapsed_seconds: counted.elapsed().as_secs().cast_signed() };
             if progress.is_busy || needs_plan(schedule, clocks()) {
-                let observed = match shared.take() {
+                let mut observed = match shared.take() {
                     Some(observed) => observed,
-                    None => self.observe(cached).await.map_err(|error| format!("the operator cannot list claims, PersistentVolumes or VolumeSnapshotContents: {error}")),
+                    None => self.observe(cached).await.map_err(unlisted),
                 };
                 let clocks = clocks();
                 // Also if the write fails: it may have been stored, and no second may count twice.
                 progress.counted += Duration::from_secs(clocks.elapsed_seconds.cast_unsigned());
-                let plan = plan(schedule, observed.as_ref().map_err(String::as_str), clocks);
+                let make = |observed: &Result<Observed, String>| {
+                    plan(schedule, observed.as_ref().map_err(String::as_str), clocks)
+                };
+                let mut plan = make(&observed);
+                // VolumeSnapshotContents only prevent deletions, and a deletion must not rely on a cache.
+                if plan.actions.iter().any(Action::is_deletion) && !std::mem::replace(&mut has_contents, true)
+                {
+                    let imported = self.imported().await.map_err(unlisted);
+                    observed = observed.and_then(|known| Ok(Observed { imported: imported?, ..known }));
+                    plan = make(&observed);
+                }
                 shared = Some(observed);
                 let outcome = timeout(DEADLINE, self.carry_out(schedule, &plan)).await.unwrap_or(Ok(()));
                 progress.is_busy = outcome.is_ok() && !plan.actions.is_empty();
@@ -153,28 +169,27 @@ impl Schedules {
         Ok(())
     }
 
-    /// Reads the objects that all schedules of one pass share.
-    async fn observe(&self, cached: &Cached<'_>) -> Result<Observed, RequestError> {
-        let kube = || self.kube.clone();
-        let persistent = timeout(DEADLINE, pages::all(Api::<PersistentVolume>::all(kube()))).await??;
-        let bound = timeout(DEADLINE, pages::all(Api::<PersistentVolumeClaim>::all(kube()))).await??;
-        let imported = timeout(DEADLINE, self.imported()).await??;
+    /// Returns the objects that all schedules of one pass share, without the VolumeSnapshotContents.
+    async fn observe(&mut self, cached: &Cached<'_>) -> Result<Observed, String> {
+        let claims = self.claims.get_or_insert_with(|| Claims::watch(&self.kube));
+        let claims =
+            timeout(DEADLINE, claims.bound()).await.map_err(|it| RequestError::from(it).to_string())??;
         let (volumes, snapshots) = cached();
         Ok(Observed {
             volumes: by_name(volumes),
             snapshots: by_name(snapshots),
             backups: self.backups.get().map(|cache| by_name(cache.state())),
-            claims: claims(&persistent, &bound),
-            imported,
+            claims,
+            imported: BTreeSet::new(),
             level: self.level,
         })
     }
 
     /// Returns the names of the Snapshots that users have made VolumeSnapshotContents for.
-    async fn imported(&self) -> kube::Result<BTreeSet<String>> {
+    async fn imported(&self) -> Result<BTreeSet<String>, RequestError> {
         let kind = GroupVersionKind::gvk("snapshot.storage.k8s.io", "v1", "VolumeSnapshotContent");
         let api = Api::<DynamicObject>::all_with(self.kube.clone(), &ApiResource::from_gvk(&kind));
-        let contents = match pages::all(api).await {
+        let contents = match timeout(DEADLINE, pages::all(api)).await? {
             // The cluster has no external-snapshotter.
             Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
             listed => listed?,
@@ -249,6 +264,10 @@ impl Schedules {
 
 /// Source of all Volumes and Snapshots.
 pub type Cached<'a> = dyn Fn() -> (Vec<Arc<Volume>>, Vec<Arc<Snapshot>>) + Sync + 'a;
+
+fn unlisted(error: impl std::fmt::Display) -> String {
+    format!("the operator cannot list claims, PersistentVolumes or VolumeSnapshotContents: {error}")
+}
 
 fn by_name<K: Resource>(all: Vec<Arc<K>>) -> BTreeMap<String, Arc<K>> {
     all.into_iter().map(|one| (one.name_any(), one)).collect()
