@@ -231,6 +231,9 @@ spec:
           rule: "(has(self.spec.volume) ? 1 : 0) + (has(self.spec.snapshot) ? 1 : 0) + (has(self.spec.backupId) ? 1 : 0) == 1"
         - message: "spec.target, spec.volume, spec.snapshot and spec.backupId are immutable: create another Backup"
           rule: "(has(self.spec.target) ? self.spec.target : '') == (has(oldSelf.spec.target) ? oldSelf.spec.target : '') && (has(self.spec.volume) ? self.spec.volume : '') == (has(oldSelf.spec.volume) ? oldSelf.spec.volume : '') && (has(self.spec.snapshot) ? self.spec.snapshot : '') == (has(oldSelf.spec.snapshot) ? oldSelf.spec.snapshot : '') && (has(self.spec.backupId) ? self.spec.backupId : '') == (has(oldSelf.spec.backupId) ? oldSelf.spec.backupId : '')"
+    selectableFields:
+    - jsonPath: .spec.backupId
+    - jsonPath: .status.backupId
     served: true
     storage: true
     subresources:
