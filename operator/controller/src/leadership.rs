@@ -56,14 +56,14 @@ impl Leadership {
         }
     }
 
-    /// Runs a loop while actions are allowed. It is dropped when they end, and made anew when they resume.
-    pub async fn during<F: Future<Output = ()>>(&self, make: impl Fn() -> F) {
+    /// Runs a loop while actions are allowed. It is dropped when they end, and begins anew when they resume.
+    pub async fn during(&self, mut work: impl AsyncFnMut()) {
         loop {
             self.begun().await;
             tokio::select! {
                 biased;
                 () = self.ended() => (),
-                () = make() => return,
+                () = work() => return,
             }
         }
     }

@@ -73,11 +73,15 @@ impl Problems<'_> {
             Ok::<_, ClientError>((status.cluster, read_members(client).await?, operations))
         };
         let asked = asked.await.map_err(|error| error.to_string());
-        let copied = self.records.read(|all| {
-            let volumes = Vec::from_iter(all.volumes.values().map(Arc::as_ref).cloned());
-            let snapshots = Vec::from_iter(all.snapshots.values().map(Arc::as_ref).cloned());
-            (Vec::from_iter(all.nodes.values().cloned()), volumes, snapshots)
+        let shared = self.records.read(|all| {
+            let (nodes, volumes) = (all.nodes.values().cloned(), all.volumes.values().cloned());
+            (Vec::from_iter(nodes), Vec::from_iter(volumes), Vec::from_iter(all.snapshots.values().cloned()))
         });
+        let mut copied = None;
+        if let Some((nodes, volumes, snapshots)) = shared {
+            copied =
+                Some((nodes, convert(&volumes, Clone::clone).await, convert(&snapshots, Clone::clone).await));
+        }
         let records =
             asked.as_ref().ok().zip(copied.as_ref()).map(|((cluster, members, operations), copied)| {
                 let (nodes, volumes, snapshots) = copied;
@@ -104,12 +108,16 @@ fn is_at_rest(volume: &Volume) -> bool {
     volume.status.as_ref().is_some_and(|status| status.settled) && volume.is_observed()
 }
 
-/// Yields now and then, because the operator's other loops share this task.
 async fn extract<K: serde::Serialize>(kind: &str, all: &[Arc<K>]) -> Vec<Object> {
-    let mut objects = Vec::new();
+    convert(all, |object| Object::of(kind, &json!(object))).await
+}
+
+/// Yields now and then, because the operator's other loops share this task.
+async fn convert<K, T>(all: &[Arc<K>], each: impl Fn(&K) -> T) -> Vec<T> {
+    let mut converted = Vec::with_capacity(all.len());
     for chunk in all.chunks(64) {
-        objects.extend(chunk.iter().map(|object| Object::of(kind, &json!(**object))));
+        converted.extend(chunk.iter().map(|one| each(one)));
         tokio::task::yield_now().await;
     }
-    objects
+    converted
 }

@@ -27,7 +27,7 @@ use crate::parts::{Change, Parts};
 
 /// Pause between two rounds.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Pause between two steps of the sweep, which repeats a write that has failed.
+/// Pause between two steps of the sweep, which repeats a write that was refused.
 const SWEEP_PAUSE: Duration = Duration::from_secs(60);
 /// Volumes in one step of the sweep.
 const SWEEP_STEP: usize = 256;
@@ -234,22 +234,27 @@ fn outdated(
     bound
 }
 
-/// Writes each claim into the annotation of its Volume. Returns the volumes that a timeout has left.
+/// Writes each claim into the annotation of its Volume. Returns the volumes whose write may succeed later.
 async fn annotate(objects: &Objects, mut claims: BTreeMap<String, String>) -> BTreeSet<String> {
     let (api, params) = (objects.global::<Volume>(), PatchParams::default());
+    let mut again = BTreeSet::new();
     while let Some((volume, claim)) = claims.pop_first() {
         let patch = Patch::Merge(json!({"metadata": {"annotations": {CLAIM_ANNOTATION: claim}}}));
         match tokio::time::timeout(DEADLINE, api.patch(&volume, &params, &patch)).await {
             Ok(Ok(_)) => (),
             Ok(Err(kube::Error::Api(status))) if status.code == 404 => (),
-            Ok(Err(error)) => tracing::warn!(volume, %error, "a Volume does not name its claim yet"),
+            Ok(Err(error)) => {
+                tracing::warn!(volume, %error, "a Volume does not name its claim yet");
+                let is_refused = matches!(&error, kube::Error::Api(it) if it.code < 500 && it.code != 429);
+                again.extend((!is_refused).then_some(volume));
+            }
             Err(_) => {
                 tracing::warn!(volume, "a Volume does not name its claim yet: the write timed out");
-                return claims.into_keys().chain([volume]).collect();
+                return claims.into_keys().chain(again).chain([volume]).collect();
             }
         }
     }
-    BTreeSet::new()
+    again
 }
 
 /// Stores the records that differ, of a cluster with `count` volumes. Returns the names of their volumes,

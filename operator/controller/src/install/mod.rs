@@ -144,19 +144,10 @@ pub async fn run(installation: Installation, shutdown: impl Future<Output = ()>)
             match tokio::time::timeout(lease.duration, election.try_acquire()).await {
                 Ok(Ok(true)) => tokio::select! {
                     biased;
-                    lost = election.keep(|_| ()) => tracing::warn!(?lost, "the installer's lease is lost"),
-                    () = async {
-                        loop {
-                            leadership.begun().await;
-                            tokio::select! {
-                                biased;
-                                () = leadership.ended() => tracing::warn!("the installer's lease has lapsed"),
-                                () = lead(&mut installer, (&mut drains, &latest), &objects, &gate) => break,
-                                () = uninstall_guard::run(&objects) => break,
-                                () = capacity::run(&objects) => break,
-                            }
-                        }
-                    } => (),
+                    lost = election.keep(note_lapse) => tracing::warn!(?lost, "the installer's lease is lost"),
+                    () = lead(&mut installer, (&mut drains, &latest), (&objects, &leadership), &gate) => (),
+                    () = uninstall_guard::run(&objects, &leadership) => (),
+                    () = leadership.during(|| capacity::run(&objects)) => (),
                     () = claims::run(&objects, &leadership, for_claims.clone()) => (),
                 },
                 // A standby is ready, or its Deployment would never end the process before it.
@@ -177,12 +168,18 @@ pub async fn run(installation: Installation, shutdown: impl Future<Output = ()>)
     Ok(())
 }
 
+fn note_lapse(is_lapsed: bool) {
+    if is_lapsed {
+        tracing::warn!("the installer rests until its lease is renewed");
+    }
+}
+
 /// Makes pass after pass. A change of the spec, or a StorageNode that waits for its address, cuts the pause
-/// between two short.
+/// between two short. The caches outlast a lapse of the lease, and the passes rest during it.
 async fn lead(
     installer: &mut Installer,
     (drains, clients): (&mut Drains, &watch::Receiver<Option<ControlClient>>),
-    objects: &Objects,
+    (objects, leadership): (&Objects, &Leadership),
     gate: &Gate,
 ) {
     let changed = Notify::new();
@@ -209,8 +206,8 @@ async fn lead(
     });
     let follow_nodes = slim.reflect(writer).for_each(|_| std::future::ready(()));
     let events = installer.events.clone();
-    let shares = Box::pin(shares::run(objects, &events, &nodes));
-    let passes = async {
+    let shares = Box::pin(shares::run(objects, leadership, &events, &nodes));
+    let passes = leadership.during(async || {
         while nodes.wait_until_ready().await.is_ok() {
             let mut pause = RETRY;
             match tokio::time::timeout(PASS_DEADLINE, installer.pass(&nodes)).await {
@@ -226,8 +223,8 @@ async fn lead(
                 () = changed.notified() => (),
             }
         }
-    };
-    let drains = Box::pin(drains.run(&nodes, clients));
+    });
+    let drains = Box::pin(leadership.during(async || drains.run(&nodes, clients).await));
     tokio::join!(follow_spec, follow_addresses, follow_nodes, passes, drains, shares);
 }
 

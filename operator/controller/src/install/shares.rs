@@ -31,6 +31,7 @@ use tokio::time::{sleep, timeout};
 use super::objects::unless_gone;
 use super::{InstallError, Objects, follow_labelled};
 use crate::events::Recorder;
+use crate::leadership::Leadership;
 
 /// Pause between passes while a server is being replaced.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
@@ -57,7 +58,7 @@ struct Shares<'a> {
 }
 
 /// Makes pass after pass. Never returns.
-pub(super) async fn run(objects: &Objects, events: &Recorder, nodes: &Store<Node>) {
+pub(super) async fn run(objects: &Objects, leadership: &Leadership, events: &Recorder, nodes: &Store<Node>) {
     let (clusters, of_clusters) = cache(objects.global(), String::new(), |_| ());
     let (volumes, of_volumes) = cache(objects.global(), String::new(), |volume: &mut Volume| {
         if !volume.is_shared() && !is_companion(&volume.name_any()) {
@@ -69,7 +70,9 @@ pub(super) async fn run(objects: &Objects, events: &Recorder, nodes: &Store<Node
     let (services, of_services) = cache(objects.local(), labels, |_| ());
     let (memory, listed_at) = (BTreeMap::new(), Instant::now());
     let mut shares = Shares { objects, events, nodes, clusters, volumes, pods, services, memory, listed_at };
-    let passes = async {
+    let passes = leadership.during(async || {
+        // The servers may have lacked the apiserver during a lapse too, so no timer counts that time.
+        shares.memory.clear();
         while shares.is_loaded().await {
             let outcome = timeout(DEADLINE, shares.pass()).await;
             match &outcome {
@@ -79,7 +82,7 @@ pub(super) async fn run(objects: &Objects, events: &Recorder, nodes: &Store<Node
             }
             sleep(if matches!(outcome, Ok(Ok(true))) { BUSY_PAUSE } else { IDLE_PAUSE }).await;
         }
-    };
+    });
     tokio::join!(of_clusters, of_volumes, of_pods, of_services, Box::pin(passes));
 }
 

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use super::objects::OWNER;
 use super::{InstallError, Objects, RETRY, follow};
+use crate::leadership::Leadership;
 
 const NAME: &str = "basalt-uninstall-guard";
 /// Annotation with the names, on objects of the chart.
@@ -32,7 +33,7 @@ const NAMED_MAX: usize = 20;
 const DEADLINE: Duration = Duration::from_secs(10);
 
 /// Keeps the guard up to date. Never returns.
-pub(super) async fn run(objects: &Objects) {
+pub(super) async fn run(objects: &Objects, leadership: &Leadership) {
     let (attached, mut changes) = watch::channel(BTreeMap::new());
     let mut listed = BTreeMap::new();
     let watching = follow(objects.global::<Volume>()).for_each(|event| {
@@ -51,9 +52,10 @@ pub(super) async fn run(objects: &Objects) {
         }
         std::future::ready(())
     });
-    let writing = async {
+    let mut is_open = false;
+    let writing = leadership.during(async || {
         // No mark is touched before the volumes are listed.
-        let mut is_open = changes.changed().await.is_ok();
+        is_open = is_open || changes.changed().await.is_ok();
         while is_open {
             let names = names(&changes.borrow_and_update());
             let outcome = tokio::time::timeout(DEADLINE, write(objects, &names)).await;
@@ -67,7 +69,7 @@ pub(super) async fn run(objects: &Objects) {
                 () = tokio::time::sleep(REFRESH), if !names.is_empty() => true,
             };
         }
-    };
+    });
     tokio::join!(watching, writing);
 }
 

@@ -256,7 +256,7 @@ impl Schedules {
 
     async fn publish(&self, schedule: &Schedule, event: &Event) {
         tracing::info!(schedule = schedule.name_any(), reason = event.reason, "{}", event.note);
-        if self.recorder.publish(schedule, event).await.is_err() {
+        if !matches!(self.leadership.within(self.recorder.publish(schedule, event)).await, Ok(Ok(()))) {
             meters::event_lost();
         }
     }
