@@ -71,7 +71,7 @@ pub(crate) use target::missing_host;
 
 use crate::compose::{new_id, new_key};
 use crate::data::{Links, Replication};
-use crate::ids::{Bytes, NodeName, PoolName, Timestamp, VolumeId};
+use crate::ids::{Bytes, Epoch, NodeName, PoolName, Timestamp, VolumeId};
 use crate::nodes::{CommittedSpace, Placement, PoolSpec};
 use crate::placement::{Arrivals, PoolIndex, Service};
 use crate::state::{Change, State};
@@ -123,6 +123,8 @@ struct Notes {
     timers: Timers,
     /// Consecutive epochs that did not reach steady service; drives the back-off of new epochs.
     retries: u32,
+    /// Epoch of the last late takeover, and the most volumes that its node has served meanwhile.
+    most_served: (Epoch, usize),
     /// Consecutive searches that found no pool; drives the back-off of searches.
     failed_searches: u32,
     /// Entries of this volume in the rebuild queue.

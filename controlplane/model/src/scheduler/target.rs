@@ -213,7 +213,11 @@ impl<'a> Review<'a> {
     /// Returns true if no host waits for a takeover, and its node has lately finished others. A starved node
     /// opens the links of many new volumes in turn.
     fn is_queued(&mut self, epoch: Epoch, node: &NodeName) -> bool {
-        let stagnant = Condition::Stagnant(epoch, self.renewed_leases(node));
+        let served = self.renewed_leases(node);
+        // A count that falls, or comes back to where it was, is no progress.
+        let (seen, most) = self.notes.most_served;
+        self.notes.most_served = (epoch, if seen == epoch { most.max(served) } else { served });
+        let stagnant = Condition::Stagnant(epoch, self.notes.most_served.1);
         let has_hosts = self.replication.replicas.iter().any(|replica| replica.hosts().next().is_some());
         !has_hosts && !self.notes.timers.lasted(stagnant, TAKEOVER_TIMEOUT)
     }

@@ -20,7 +20,7 @@ pub(super) enum Condition {
     NoTarget,
     /// The target has not finished its takeover.
     Fencing(Epoch),
-    /// The target has not finished its takeover, and its node serves this number of other volumes.
+    /// The target has not finished its takeover, and its node has served at most this number of other volumes.
     Stagnant(Epoch, usize),
     /// The takeover waits for a silent in-sync replica.
     Awaiting(Epoch),
