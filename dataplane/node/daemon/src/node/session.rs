@@ -241,7 +241,7 @@ pub(crate) async fn run(config: SessionConfig, mut store: IdentityFile, mut ends
             opened = timeout(limit, open(&config, &endpoint, &mut store, &mut ends)) => opened,
             // A new leader may keep the daemon waiting. Another hello moves it to the front.
             () = urgency => {
-                hint = hinted.then_some(endpoint);
+                (hint, next) = (hinted.then_some(endpoint), next + endpoints.len() - 1);
                 continue;
             }
         };
