@@ -493,7 +493,11 @@ fn other_builds() -> Result<Vec<Step>> {
         ("RUSTFLAGS", "--cfg loom".into()),
         ("CARGO_TARGET_DIR", workspace::target_dir()?.join("loom").into_os_string()),
     ];
+    let rigs = ["xtask bench scale daemons", "xtask bench scale members", "xtask bench scale kubernetes"];
+    let scale =
+        Step::new("scale", "the scale rigs at their full sizes, with optimised programs", commands(&rigs));
     Ok(vec![
+        Step { load: Load::Alone, ..scale.affected_by(Inputs::Programs) },
         Step::new(
             "shipped",
             "lints of the shipped packages without the feature `testing`, warnings are errors",

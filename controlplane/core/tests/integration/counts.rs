@@ -40,7 +40,7 @@ fn the_work_for_three_replicas_does_not_grow_with_the_nodes() {
 
 #[test]
 fn the_work_for_three_replicas_does_not_grow_with_the_entries_of_a_node() {
-    compare(Rig::new(5, 10, 3), Rig::new(5, 500, 3));
+    compare(Rig::new(5, 10, 3), Rig::new(5, 2_000, 3));
 }
 
 #[test]
