@@ -6,9 +6,9 @@
 //! counted from before the renewal was sent; so it has stopped when a candidate may begin, as long as clock
 //! rates differ by less than a quarter.
 //!
-//! A holder that has missed its deadline has a *lapse*: it takes no action, and goes on renewing. If the lease
-//! is still its own, nobody else has led, so it resumes with its caches. Listing everything again would add to
-//! the load of an apiserver that is slow already.
+//! A holder that has missed its deadline has a *lapse*: it takes no action, and goes on renewing. If the
+//! lease is still its own, nobody else has led, so it resumes with its caches. Listing everything again would
+//! add to the load of an apiserver that is slow already.
 //!
 //! The lease also reveals that the apiserver was emptied or restored from a backup: the holder finds it
 //! missing, or at another version than it wrote. A watch would not notice, and would wait at a resource

@@ -20,7 +20,7 @@ pub(super) enum Condition {
     NoTarget,
     /// The target has not finished its takeover.
     Fencing(Epoch),
-    /// The target has not finished its takeover, and its node has served at most this number of other volumes.
+    /// The takeover is late, and its node has served at most this number of other volumes meanwhile.
     Stagnant(Epoch, usize),
     /// The takeover waits for a silent in-sync replica.
     Awaiting(Epoch),

@@ -89,7 +89,7 @@ async fn a_loop_that_never_yields_delays_no_renewal() {
 #[derive(Clone, Copy, PartialEq)]
 enum Answers {
     All,
-    /// It stores each write, and answers none.
+    /// Writes are stored, and not answered.
     OnlyReads,
 }
 

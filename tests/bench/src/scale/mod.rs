@@ -12,7 +12,7 @@ use anyhow::Result;
 pub(crate) enum Rig {
     /// Three real members with hollow daemons over gRPC: creations, a soak, the leader's kill, a zone's loss
     Members(members::Arguments),
-    /// Three real daemons with many volumes: their idle cost, a kill, a stop, a cut, and a shortage of CPU time
+    /// Three real daemons with many volumes: their idle cost, a kill, a stop, a cut, and too little CPU time
     Daemons(daemons::Arguments),
     /// A real API server with the operator and the CSI controller: creations, writes, `status` and the page
     Kubernetes(kubernetes::Arguments),
