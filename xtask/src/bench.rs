@@ -175,6 +175,9 @@ fn volume(arguments: &[String]) -> Result<()> {
 }
 
 fn scale(arguments: &[String]) -> Result<()> {
+    if arguments.first().is_some_and(|rig| rig == "daemons") {
+        ensure_packages(&[IP, Requirement { program: "nft", package: "nftables" }])?;
+    }
     let is_help = arguments.last().is_none_or(|word| word == "--help" || word == "-h");
     let programs = match Programs::given() {
         Some(given) => given,
