@@ -40,7 +40,7 @@ impl Default for AgentConfig {
             parallel: 256,
             retry_min: Duration::from_millis(200),
             retry_max: Duration::from_secs(10),
-            sweep_step: 32,
+            sweep_step: 128,
             scrub: ScrubSettings::default(),
             data_scrub: DataScrubSettings::default(),
             checksum_memory: CHECKSUM_MEMORY_DEFAULT,
