@@ -59,6 +59,8 @@ pub(super) struct Failing {
     last_read: Option<Instant>,
     /// Last time at which a write or flush failed, or the pool refused them for an earlier failure.
     last_write: Option<Instant>,
+    /// Last time at which the pool was read-only because a read of its import had failed.
+    last_unreadable: Option<Instant>,
     pub(super) recent: RecentFailures,
 }
 
@@ -74,6 +76,9 @@ impl Damage {
                 && failing.recent.explain(Refusal::WriteFailed, self.stalled.get(node).copied(), now)
             {
                 failing.last_write = Some(now);
+            }
+            if refusal == Some(Refusal::Unreadable) && failing.recent.has_failed_read {
+                failing.last_unreadable = Some(now);
             }
         }
     }
@@ -94,7 +99,8 @@ impl World {
     /// Begins to watch a disk that is about to fail.
     pub(super) fn watch_disk(&mut self, node: usize) {
         let seen = self.fleet.world.disk_failures(self.machine(node), self.disks[node].as_ref());
-        let failing = Failing { seen, last_read: None, last_write: None, recent: RecentFailures::default() };
+        let recent = RecentFailures::default();
+        let failing = Failing { seen, last_read: None, last_write: None, last_unreadable: None, recent };
         self.damage.failing.entry(node).or_insert(failing);
     }
 
@@ -137,6 +143,9 @@ impl World {
             });
             if refuses || (failures.writes, failures.syncs) != (before.writes, before.syncs) {
                 failing.last_write = now;
+            }
+            if refusal == Some(Refusal::Unreadable) && failing.recent.has_failed_read {
+                failing.last_unreadable = now;
             }
             if failures.syncs > before.syncs {
                 self.volumes.iter_mut().for_each(|volume| volume.cache_lost(*node, false));
@@ -209,6 +218,11 @@ impl World {
             // A write may have to read the rest of its block or extent.
             (_, Status::WRITE_FAULT) => {
                 ("excuse-no-member-writes", all_fail(&|disk| disk.last_write.max(disk.last_read) >= since))
+            }
+            (Ask::Flush, _) => return false,
+            // Without a mirror, the host sees the protection that a read-only import gives each volume.
+            (_, Status::NAMESPACE_WRITE_PROTECTED) if volume.roles.version.is_none() => {
+                ("excuse-no-member-writes", all_fail(&|disk| disk.last_unreadable >= since))
             }
             _ => return false,
         };
