@@ -314,12 +314,14 @@ impl Pool {
     pub async fn set_read_only(&self, id: VolumeId, read_only: bool) -> Result<(), VolumeError> {
         {
             let mut state = self.inner.state.borrow_mut();
+            let stays_protected = self.inner.shared.disks_are_read_only()
+                || state.read_only.as_ref().is_some_and(|reason| !reason.is_resumable());
             let data = state.ready_mut(id).ok_or(VolumeError::NotFound(id))?;
             if data.record.flags.snapshot {
                 return Err(VolumeError::WrongKind(id, "a snapshot"));
             }
             if let Some(device) = &data.device {
-                device.info().set_read_only(read_only || self.inner.shared.disks_are_read_only());
+                device.info().set_read_only(read_only || stays_protected);
             }
         }
         self.inner.change(id, |data| data.record.flags.read_only = read_only).await

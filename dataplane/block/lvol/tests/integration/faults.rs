@@ -154,7 +154,10 @@ fn an_unreadable_entry_isolates_one_volume() {
         assert!(matches!(pool.volume(volume_id(2)), Some(VolumeStatus::Ready(..))));
         // The page may be readable later, so the pool must not write meanwhile.
         assert!(matches!(pool.health(), PoolHealth::ReadOnly(ReadOnlyReason::Unreadable)));
-        drop(pool);
+        assert!(pool.set_read_only(volume_id(2), false).await.is_err());
+        let Some(VolumeStatus::Ready(_, device)) = pool.volume(volume_id(2)) else { unreachable!() };
+        assert!(device.info().read_only(), "a volume's own setting does not lift the pool's protection");
+        drop((device, pool));
         // The other slot makes up for one that cannot be read.
         faults.clear();
         faults.inject(fault(OperationKind::Read, Lba(0)..Lba(8)));
