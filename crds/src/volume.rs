@@ -127,6 +127,14 @@ pub struct VolumeSpec {
         "spec.replicas must be 1, 2 or 3"))]
     pub replicas: Option<i32>,
 
+    /// Least number of in-sync replicas with which a write completes, at most the number of replicas. With
+    /// fewer, writes wait and reads go on. Absent: 1. Can be changed at any time. It is also a parameter of a
+    /// StorageClass.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[x_kube(validation = Rule::new("self >= 1 && self <= 3").message(
+        "spec.minInSync must be 1, 2 or 3"))]
+    pub min_in_sync: Option<i32>,
+
     /// Rules for spreading and repairing the replicas. Absent: the defaults of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Replication>,

@@ -68,6 +68,7 @@ pub(crate) fn volume(volume: &Volume) -> Value {
     document["limits"] = limits(&policy.limits);
     document["checksums"] = json!(spec.has_checksums());
     document["writeCache"] = json!(if policy.unsafe_write_cache { "Unsafe" } else { "WriteThrough" });
+    document["minInSync"] = json!(policy.in_sync_min());
     document["scrubIntervalSeconds"] = json!(policy.scrub_seconds());
     document["integrity"] = json!(volume.integrity.as_ref().map(basalt_plan::integrity_status));
     document

@@ -62,6 +62,9 @@ impl State {
         self.level.allows(FeatureLevel(spec.settings.level()))?;
         old_levels::check_volume(self.level, spec)?;
         let policy = spec.policy();
+        if !(1..=u32::from(spec.replicas)).contains(&policy.in_sync_min()) {
+            return Err(ReplicaRefusal::MinInSync { replicas: spec.replicas }.into());
+        }
         if policy.scrub_seconds() != 0 && !SCRUB_SECONDS.contains(&policy.scrub_seconds()) {
             return Err(Refusal::OutOfRange { field: Field::ScrubInterval, rule: Rule::Interval });
         }

@@ -193,6 +193,7 @@ impl State {
                 snapshots_to_take: Vec::new(),
                 snapshots: Vec::new(),
                 write_through: replication.internal.write_through,
+                has_replacement: replication.internal.has_replacement,
             }),
             ..desired
         }

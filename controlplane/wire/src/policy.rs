@@ -147,6 +147,7 @@ pub(crate) mod tests {
             limits: IoLimits::new([1, 2, 3, 4, 5, 6], 7),
             socket_protocol: SocketProtocol::VhostScsi,
             unsafe_write_cache: true,
+            min_in_sync: Some(2),
             ..VolumePolicy::default()
         }
     }

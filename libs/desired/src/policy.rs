@@ -39,6 +39,9 @@ pub struct VolumePolicy {
     /// `writeCache: Unsafe`: a write may complete before it is durable. Otherwise all hosts write through.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unsafe_write_cache: bool,
+    /// Least number of in-sync replicas with which writes complete; `None` for 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_in_sync: Option<u32>,
 }
 
 impl VolumePolicy {
@@ -49,6 +52,12 @@ impl VolumePolicy {
     #[must_use]
     pub fn scrub_seconds(&self) -> u64 {
         self.scrub_interval.unwrap_or(Self::SCRUB_INTERVAL_DEFAULT)
+    }
+
+    /// Returns the least number of in-sync replicas with which writes complete.
+    #[must_use]
+    pub fn in_sync_min(&self) -> u32 {
+        self.min_in_sync.unwrap_or(1)
     }
 
     /// Returns the settings that a volume shares with its snapshots.
@@ -72,6 +81,7 @@ macro_rules! policy_settings {
             limits: IoLimits = IoLimits::default(), proto limits, level 1;
             socket_protocol: SocketProtocol = SocketProtocol::VhostBlk, proto socket_protocol, level 1;
             unsafe_write_cache: bool = false, proto unsafe_write_cache, level 21;
+            min_in_sync: u32 = 1, proto min_in_sync, level 21;
         }
     };
 }

@@ -44,6 +44,10 @@ pub struct DesiredReplication {
     /// flushes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub write_through: bool,
+    /// True if a pool can take the replacement of a replica whose pool is full. The mirror may then drop that
+    /// replica although only one other stays in sync.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_replacement: bool,
 }
 
 /// Secret of the links between the replicas of a volume or snapshot (docs/internals/links.md).

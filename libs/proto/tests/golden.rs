@@ -172,12 +172,14 @@ fn a_replica_is_ordered() {
         snapshots_to_take: vec!["t".into()],
         snapshots: vec![node::SnapshotHolders { snapshot_id: "s".into(), replicas: vec![2] }],
         write_through: false,
+        has_replacement: false,
         authenticated: false,
     });
     golden(
         &node::DesiredVolume { replication, ..node::DesiredVolume::default() },
         "8a0129080110021803220c080112016e1a01612004280328800430063a010740084a017452060a0173120102",
     );
+    golden(&node::DesiredReplication { has_replacement: true, ..Default::default() }, "6801");
     golden(&node::DesiredReplication { authenticated: true, ..node::DesiredReplication::default() }, "6001");
     golden(&api::VolumeTombstone { replica: Some(2), ..api::VolumeTombstone::default() }, "3002");
 }
@@ -336,6 +338,7 @@ fn caches() {
     });
     golden(&api::PoolStatus { cache, ..Default::default() }, "6a1008041002180320042805300038074200");
     golden(&api::VolumePolicy { uncached: Some(true), ..Default::default() }, "1801");
+    golden(&api::VolumePolicy { min_in_sync: Some(2), ..Default::default() }, "5002");
     golden(&api::VolumePolicy { unsafe_write_cache: Some(true), ..Default::default() }, "4801");
 }
 

@@ -29,6 +29,7 @@ pub const PARAMETERS: &[&str] = &[
     "rebuildBandwidth",
     "replaceAfter",
     "followPod",
+    "minInSync",
 ];
 
 /// Flags of `create volume` and `change volume`: the parameter, the flag, the placeholder of its value, its
@@ -56,6 +57,13 @@ pub const FLAGS: &[(&str, &str, &str, &[&str], &str)] = &[
         "Durability of writes; with Unsafe, a power failure of a storage node loses those that were not \
          flushed",
     ),
+    (
+        "minInSync",
+        "min-in-sync",
+        "COUNT",
+        &[],
+        "Least number of in-sync replicas with which a write completes; a new volume has 1",
+    ),
 ];
 const WRITE_CACHES: &[&str] = &["WriteThrough", "Unsafe"];
 
@@ -78,6 +86,11 @@ pub fn set(spec: &mut Value, name: &str, text: &str) -> Result<bool, String> {
         "trashRetention" => {
             let wanted = format!("a time such as 90m, 24h or 7d, at most {most}, or 0 to keep nothing");
             spec[name] = text_if(time.is_some_and(|time| time <= most), &wanted)?;
+        }
+        "minInSync" => {
+            let count =
+                text.parse().ok().filter(|count| (1..=basalt_model::Replication::COUNT_MAX).contains(count));
+            spec[name] = count.ok_or("write \"1\", \"2\" or \"3\"")?.into();
         }
         "followPod" => spec["replication"][name] = boolean(text)?.into(),
         "spreadLabel" => spec["replication"][name] = text.into(),
@@ -116,6 +129,7 @@ pub fn describes(asked: &VolumeSpec, present: &VolumeSpec) -> bool {
     asked.encrypted == present.encrypted
         && asked.cache.unwrap_or(true) == present.cache.unwrap_or(true)
         && asked.write_cache == present.write_cache
+        && asked.min_in_sync == present.min_in_sync
         && (asked.checksums.is_none() || asked.checksums == present.checksums)
         && (asked.scrub_interval.is_none() || asked.scrub_interval == present.scrub_interval)
         && asked.replication.clone().unwrap_or_default() == present.replication.clone().unwrap_or_default()
@@ -135,6 +149,7 @@ pub(crate) fn policy(spec: &VolumeSpec) -> Result<VolumePolicy, InvalidSpec> {
         limits: spec.limits.as_ref().map(io_limits).transpose()?.unwrap_or_default(),
         socket_protocol: crate::sockets::protocol(spec.transport),
         unsafe_write_cache: spec.write_cache == Some(WriteCache::Unsafe),
+        min_in_sync: spec.min_in_sync.filter(|count| *count != 1).map(i32::unsigned_abs),
     })
 }
 
@@ -167,6 +182,7 @@ pub fn fields(spec: &basalt_model::VolumeSpec) -> BTreeMap<&'static str, Value> 
         ("checksums", json!(spec.settings.checksums)),
         ("scrubInterval", json!(interval)),
         ("limits", json!(Limits::of(policy.limits.rates(), policy.limits.burst_seconds))),
+        ("minInSync", json!(policy.min_in_sync)),
         ("writeCache", json!(policy.unsafe_write_cache.then_some(WriteCache::Unsafe))),
     ])
 }

@@ -48,6 +48,7 @@ levels! {
         POOL_OWNERS: "a pool opens only on its own node",
         RENAME: "`rename-node`",
         MORE_SNAPSHOTS: "more than 65,536 snapshots",
+        MIN_IN_SYNC: "`minInSync`",
     }
 }
 

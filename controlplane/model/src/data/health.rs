@@ -247,7 +247,12 @@ fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
             format!("node {} is taking over as the target", target.node()),
         );
     }
+    let least = volume.spec.policy().in_sync_min() as usize;
     match shortage(replication, volume.spec.replicas) {
+        Some(Problem { message, .. }) if !replication.suffices(Need::Redundancy(least), |_| true) => {
+            let message = format!("writes wait, because minInSync is {least}: {message}");
+            VolumeState::Degraded { reason: ProblemReason::BelowMinInSync, message }
+        }
         Some(Problem { reason, message }) => VolumeState::Degraded { reason, message },
         None => VolumeState::Online,
     }

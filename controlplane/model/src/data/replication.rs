@@ -6,7 +6,7 @@ use crate::ids::{Bytes, Epoch, NodeName, RunningTime, VolumeName};
 use crate::nodes::{NoFit, Nodes, Placement, Problem};
 use crate::refusal_kind::RefusalKind;
 use basalt_desired::{
-    AttachedHosts, DesiredReplica, MirrorPhase, MirrorReport, ReplicaReport, ReplicaRole, StoredSet,
+    AttachedHosts, DesiredReplica, MirrorPhase, MirrorReport, Reason, ReplicaReport, ReplicaRole, StoredSet,
 };
 use basalt_ids::{ReplicaId, SetVersion};
 use serde::{Deserialize, Serialize};
@@ -68,6 +68,9 @@ pub struct ReplicationInternal {
     /// Attached hosts that only lost members knew. They hold until the attachments change again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) attached: Option<AttachedHosts>,
+    /// True if a pool can take the replacement of an in-sync replica whose pool is full.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_replacement: bool,
 }
 
 /// Key of links, with its history (docs/internals/links.md).
@@ -367,6 +370,12 @@ impl Replica {
         matches!(self.health, VolumeHealth::Faulted { .. })
     }
 
+    /// Returns true if its pool refuses the writes that need new space.
+    pub(crate) fn is_full(&self) -> bool {
+        let shortfall = self.internal.observed.as_ref().and_then(|seen| seen.shortfall.as_ref());
+        shortfall.is_some_and(|problem| problem.reason == Reason::OutOfSpace)
+    }
+
     pub(crate) fn report(&self) -> Option<&ReplicaReport> {
         self.internal.observed.as_ref()?.replica.as_deref()
     }
@@ -484,6 +493,12 @@ pub enum ReplicaRefusal {
     /// More than [`Replication::COUNT_MAX`].
     #[error("spec.replicas is out of its range: it must be from 1 to {}", Replication::COUNT_MAX)]
     Count,
+    /// Least number of in-sync replicas that the volume can never have.
+    #[error("minInSync must be from 1 to the number of replicas, which is {replicas}: change one of the two")]
+    MinInSync {
+        /// Replicas of the volume.
+        replicas: u8,
+    },
     /// Label that no pool can have.
     #[error("the label to spread replicas by must have 1 to {} characters", ReplicaPolicy::LABEL_MAX)]
     SpreadLabel,
@@ -545,9 +560,12 @@ pub enum ReplicaRefusal {
 impl ReplicaRefusal {
     pub(crate) fn kind(&self) -> RefusalKind {
         match self {
-            Self::Count | Self::SpreadLabel | Self::ReplaceAfter | Self::Bandwidth | Self::Rebuilds => {
-                RefusalKind::Invalid
-            }
+            Self::Count
+            | Self::MinInSync { .. }
+            | Self::SpreadLabel
+            | Self::ReplaceAfter
+            | Self::Bandwidth
+            | Self::Rebuilds => RefusalKind::Invalid,
             Self::TooFewNodes { no_fit, .. } if no_fit.too_small + no_fit.near_full == 0 => {
                 RefusalKind::NoPool
             }

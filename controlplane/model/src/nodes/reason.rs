@@ -53,6 +53,8 @@ reasons! {
     AwaitingReplica,
     /// Blocks that wait for repair from another replica.
     BadBlocks,
+    /// Volume whose writes wait, because fewer replicas are in sync than its owner requires.
+    BelowMinInSync,
     /// Blocks of which no replica has a good copy.
     BlocksLost,
     /// Node for which the leader refuses a daemon that claims to be it.

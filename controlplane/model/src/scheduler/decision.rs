@@ -66,6 +66,8 @@ pub(crate) enum Step {
     Misplaced(Option<Problem>),
     /// Sets or clears the report that a host cannot reach the target.
     CutLink(Option<Problem>),
+    /// Tells the mirror whether a pool can take the replacement of a replica whose pool is full.
+    HasReplacement(bool),
 }
 
 impl Decision {

@@ -22,6 +22,7 @@
 //!    is admitted at the end of the batch, within the limits of each node.
 //! 5. Replicas that are not retained are removed once the retained ones give full redundancy.
 //! 6. One replica is added if one is missing, if two share a zone, or if a pool is nearly full (`relief.rs`).
+//!    The mirror learns whether a replica in a full pool has a replacement (`shortage.rs`).
 //!
 //! Steps 5 and 6 need a serving target, except for a new volume that has never had one. A replica is never
 //! moved as such: a new one is added and rebuilt, and the old one drops out of the retained replicas.
@@ -57,6 +58,7 @@ mod repair;
 mod replacement;
 mod reviews;
 pub(crate) mod rules;
+mod shortage;
 mod snapshots;
 mod survey;
 mod target;

@@ -26,6 +26,9 @@ impl<'a> Review<'a> {
     /// Returns a retained in-sync replica in a nearly full pool. A volume with one replica is never moved,
     /// because its hosts may know only one path.
     pub(super) fn replica_to_move(&self, goal: &Goal<'_>, retained: &[ReplicaId]) -> Option<&'a Replica> {
+        if let Some(starved) = self.starved_replica().filter(|_| !self.has_replacement(goal, retained)) {
+            return Some(starved);
+        }
         let state = self.state;
         state
             .volumes()
@@ -39,15 +42,20 @@ impl<'a> Review<'a> {
     }
 
     /// Adds a replica to replace `to_move`, unless the moves under way free enough space. Reports a problem
-    /// if no pool has room.
+    /// if no pool has room. Writes may be waiting for a starved replica, so its replacement waits for nothing.
     pub(super) fn relieve(&mut self, goal: &Goal<'_>, retained: &[ReplicaId], to_move: &Replica) {
         let (state, replication, from) = (self.state, self.replication, &to_move.placement);
         let leaving = *self.batch.departures.entry(from.clone()).or_insert_with(|| departures(state, from));
-        if !self.is_fully_redundant(goal, retained) || !state.pools().stays_under_pressure(from, leaving) {
+        let is_urgent = self.starved_replica().is_some_and(|starved| starved.id == to_move.id)
+            && !self.has_replacement(goal, retained);
+        let is_due =
+            self.is_fully_redundant(goal, retained) && state.pools().stays_under_pressure(from, leaving);
+        if !is_urgent && !is_due {
             self.notes.timers.wake_in(MOVE_DELAY);
             return self.report_misplaced(None);
         }
-        if !self.notes.timers.lasted(Condition::PoolNearFull(to_move.id), MOVE_DELAY) || !self.may_search() {
+        let delay = if is_urgent { Duration::ZERO } else { MOVE_DELAY };
+        if !self.notes.timers.lasted(Condition::PoolNearFull(to_move.id), delay) || !self.may_search() {
             return;
         }
         let others = replication.replicas.iter().filter(|other| other.id != to_move.id);

@@ -87,6 +87,7 @@ impl Review<'_> {
             && replication.block_size.is_some()
             && replication.target_replica().is_some_and(Replica::is_online);
         self.queue_rebuilds(volume, &retained, has_source);
+        self.announce_replacement(&goal, &retained);
         // A volume that has just become replicated gets no new replica until its snapshots are replicated
         // too.
         if has_source && self.state.data.has_unmirrored_snapshot(volume.id) {
@@ -138,6 +139,7 @@ impl Review<'_> {
             (
                 is_unhealthy && (Some(replica.id) != new || replica.is_online()),
                 Some(replica.id) == old,
+                goal.count > 1 && replica.is_full(),
                 (goal.count > 1 && state.pools().is_under_pressure(&replica.placement))
                     .then(|| state.room(&replica.placement).is_some_and(|room| room.near_full)),
                 !self.is_local(replica),
@@ -164,6 +166,7 @@ impl Review<'_> {
         let (unusable, failing) = (Condition::Unusable(replica.id), Condition::Failing(replica.id));
         let timers = &mut self.notes.timers;
         match replica.health {
+            VolumeHealth::Online if !replica.role.is_member() && replica.is_full() => true,
             // A new replica would lack the key too.
             _ if usable && replica.health.is_locked() => false,
             VolumeHealth::Creating => {
@@ -194,6 +197,7 @@ impl Review<'_> {
         let is_redundant = self.is_fully_redundant(goal, retained) || is_early;
         let making_way =
             replication.replicas.iter().find(|replica| self.makes_way(replica, goal.count)).map(|one| one.id);
+        let making_way = making_way.or_else(|| self.bloated_replica(goal));
         let is_surplus = |replica: &Replica| {
             (is_redundant && !retained.contains(&replica.id)) || making_way == Some(replica.id)
         };

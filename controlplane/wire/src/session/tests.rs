@@ -316,6 +316,7 @@ fn order() -> DesiredReplication {
         key: basalt_desired::LinkKey([7; 16]),
         authenticated: true,
         write_through: true,
+        has_replacement: true,
         rebuild_bandwidth: Some(8),
         snapshots_to_take: vec![VolumeId::from_random(9)],
         snapshots: vec![(VolumeId::from_random(10), [ReplicaId(1)].into())],

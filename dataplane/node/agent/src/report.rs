@@ -168,9 +168,13 @@ fn report_full_pools(node: &Node, scope: &Scope, reports: &mut [VolumeReport]) {
                 0 => "",
                 _ => " or reserved for thick volumes",
             };
+            let unless = match volume.replication {
+                Some(_) => ", unless the volume can go on without this replica",
+                None => "",
+            };
             let message = format!(
-                "pool {} of node {} is full{reserved}, so hosts get Capacity Exceeded for writes that need new space: trim file systems, delete \
-                 snapshots or volumes, or grow the pool",
+                "pool {} of node {} is full{reserved}, so hosts get Capacity Exceeded for writes that need new space{unless}: trim file systems, \
+                 delete snapshots or volumes, or grow the pool",
                 volume.pool, desired.node
             );
             // Refused writes matter more than a change of a layer that has yet to take effect.

@@ -113,6 +113,7 @@ impl Coordinator {
         let geometry = Geometry::new(desired.served_size, setup.settings.region_bytes_min);
         let (block_size, guard) = (setup.device.info().block_size(), Arc::clone(&setup.limiter.guard));
         let shared = Arc::new(Shared::new(setup.settings, block_size, geometry, guard));
+        shared.shortage.update(desired);
         setup.device.attach(&shared);
         let report = MirrorReport::idle(setup.epoch, MirrorPhase::Fencing);
         let log = RegionLog::new(geometry);
@@ -154,7 +155,14 @@ impl Coordinator {
         if desired.set_version >= state.desired.set_version && *desired != state.desired {
             drop(state);
             self.state.borrow_mut().desired = desired.clone();
+            self.shared.shortage.update(desired);
             self.apply_desired();
+        }
+    }
+
+    pub(crate) fn require_in_sync(&self, count: u32) {
+        if self.shared.replica_set().min_in_sync.max(1) != count {
+            self.shared.change(|view| view.replica_set.min_in_sync = count);
         }
     }
 

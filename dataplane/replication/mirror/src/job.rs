@@ -6,6 +6,7 @@
 mod pages;
 mod poison;
 mod repair;
+mod room;
 mod scrub;
 mod vote;
 
@@ -81,11 +82,15 @@ impl Job {
             }
         };
         if result != Err(IoError::Fenced) && !planted!("mirror-lease-checked-only-at-submit") {
-            // Read the clock afresh: the process may have been paused since this reactor turn began.
-            result = self
-                .wait(|replica_set| self.queue.shared.has_authority(replica_set, handle.precise_now()))
-                .await
-                .and(result);
+            // A replica may have been dropped since the write began. One that joins later has the write.
+            let has_written = result.is_ok() && is_write(request.operation);
+            let completion = self.wait_for(|replica_set| {
+                // Read the clock afresh: the process may have been paused since this reactor turn began.
+                let may_complete = shared.has_authority(replica_set, handle.precise_now())
+                    && !(has_written && replica_set.is_below_minimum());
+                if may_complete { Some(Ok(())) } else { self.is_overdue().then_some(Err(IoError::Fenced)) }
+            });
+            result = completion.await.and(result);
         }
         if let Some(probe) = probe {
             shared.guard.record(probe, handle.precise_now());
@@ -149,8 +154,7 @@ impl Job {
         let (operation, block_size) = (request.operation, self.shared().block_size);
         let start = block_size.offset_of(request.lba);
         let span = Span { start, end: start.saturating_add(block_size.bytes_of(request.blocks)) };
-        if (operation.modifies() || operation == Operation::Flush) && self.queue.replica_set().read_only != 0
-        {
+        if is_write(operation) && !self.queue.replica_set().is_writable() {
             Box::pin(self.await_writable()).await?;
         }
         match operation {
@@ -202,12 +206,12 @@ impl Job {
         Ok(())
     }
 
-    /// Waits until the read-only replica has left the set. An overdue request fails with a path error, so
-    /// that its host retries.
+    /// Waits until the set has enough replicas, and none that is read-only. An overdue request fails with a
+    /// path error, so that its host retries.
     async fn await_writable(&self) -> Result<(), IoError> {
-        self.wait_for(|replica_set| match replica_set.read_only {
-            0 => Some(Ok(())),
-            _ => self.is_overdue().then_some(Err(IoError::Fenced)),
+        self.wait_for(|replica_set| match replica_set.is_writable() {
+            true => Some(Ok(())),
+            false => self.is_overdue().then_some(Err(IoError::Fenced)),
         })
         .await
     }
@@ -312,10 +316,12 @@ impl Job {
         } else {
             self.queue.writers(span)
         };
-        let Outcome { refused, is_bad_block, .. } = self.send(mask, operation, span, data).await;
-        if refused == 0 {
+        let mut outcome = self.send(mask, operation, span, data).await;
+        if outcome.refused == 0 {
             return Ok(());
         }
+        let no_room = Box::pin(self.await_room(&mut outcome, operation, span, data)).await;
+        let Outcome { refused, is_bad_block, .. } = outcome;
         if is_bad_block {
             self.shared().integrity.change_witnesses(|witnesses| witnesses.note_failed_write(span));
         }
@@ -325,7 +331,7 @@ impl Job {
                 Ok(()) => return Box::pin(self.modify(operation, span, data)).await,
                 Err(error) => error,
             },
-            false => IoError::CapacityExceeded,
+            false => no_room,
         };
         Box::pin(self.roll_back(span, refused, error)).await
     }
@@ -486,6 +492,11 @@ impl Drop for Job {
     fn drop(&mut self) {
         self.queue.free_slot(self.slot);
     }
+}
+
+/// True for a request that changes data or makes it durable.
+fn is_write(operation: Operation) -> bool {
+    operation.modifies() || operation == Operation::Flush
 }
 
 /// Returns the FUA form of an operation, which is durable when it completes.

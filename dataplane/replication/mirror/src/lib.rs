@@ -71,6 +71,7 @@ mod range_lock;
 mod region_log;
 mod settings;
 mod shared;
+mod shortage;
 mod slots;
 mod span;
 mod uncopied;

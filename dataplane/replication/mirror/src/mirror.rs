@@ -4,7 +4,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use basalt_desired::{DesiredReplication, MirrorPhase, MirrorReport};
+use basalt_desired::{DesiredReplication, MirrorPhase, MirrorReport, VolumePolicy};
 use basalt_ids::Epoch;
 use basalt_reactor::Handle;
 use basalt_replica_wire::Dialer;
@@ -74,10 +74,14 @@ impl Mirror {
         self.0.update(desired);
     }
 
-    /// Tells the mirror that its volume has checksums, so that repairs use them. Replicas may gain theirs
-    /// later. Call it before the reactor's next turn after the start, and whenever they are switched on.
-    pub fn enable_checksums(&self) {
-        self.0.enable_checksums();
+    /// Applies the settings of the volume that concern its mirror: `minInSync`, and checksums, which repairs
+    /// then use. Replicas may gain their checksums later. Call it before the reactor's next turn after the
+    /// start, and whenever the settings change.
+    pub fn apply_policy(&self, policy: &VolumePolicy) {
+        if policy.checksums {
+            self.0.enable_checksums();
+        }
+        self.0.require_in_sync(policy.in_sync_min());
     }
 
     /// Tells the mirror that its dialer has a new verdict on a node. A replica there is dropped unless it

@@ -20,6 +20,7 @@ use crate::lease::RequiredLeases;
 use crate::range_lock::RangeLock;
 use crate::region_log::{AtomicRegions, Geometry};
 use crate::settings::MirrorSettings;
+use crate::shortage::Shortage;
 use crate::uncopied::Uncopied;
 
 /// Set of replicas, with one bit for each replica index. A replica has an index while it has a session or is
@@ -83,11 +84,22 @@ pub(crate) struct ReplicaSet {
     pub(crate) in_sync: ReplicaMask,
     /// Replicas with a read-only session.
     pub(crate) read_only: ReplicaMask,
+    /// Least number of in-sync replicas with which a write is acknowledged.
+    pub(crate) min_in_sync: u32,
 }
 
 impl ReplicaSet {
     pub(crate) fn readable(self) -> ReplicaMask {
         self.live & self.in_sync
+    }
+
+    /// True if the owner of the volume prefers a stall to writes with this set. A takeover has no set yet.
+    pub(crate) fn is_below_minimum(self) -> bool {
+        (1..self.min_in_sync).contains(&self.in_sync.count_ones())
+    }
+
+    pub(crate) fn is_writable(self) -> bool {
+        self.read_only == 0 && !self.is_below_minimum()
     }
 
     /// True if every required replica has a session.
@@ -147,6 +159,7 @@ pub(crate) struct Shared {
     /// outvote the third.
     pub(crate) majority_vote: AtomicBool,
     pub(crate) integrity: Integrity,
+    pub(crate) shortage: Shortage,
     pub(crate) locks: RangeLock,
     /// Signal for requests that wait: for a lock, a mark, a lease or a snapshot.
     pub(crate) wake_jobs: Signal,
@@ -190,6 +203,7 @@ impl Shared {
             may_cache: AtomicBool::new(false),
             majority_vote: AtomicBool::new(false),
             integrity: Integrity::default(),
+            shortage: Shortage::default(),
             locks: RangeLock::new(),
             wake_jobs: Signal::default(),
             view_changed: Signal::default(),
@@ -287,6 +301,26 @@ impl Shared {
                 self.note_failure(peer, reason.into());
             }
             !is_last
+        })
+    }
+
+    /// Ends the sessions of replicas whose pools are full, if the volume can spare all of them. False if not.
+    #[cold]
+    pub(crate) fn fail_if_spare(&self, full: &[Arc<Peer>], reason: &str) -> bool {
+        let ids = full.iter().map(|peer| peer.replica).collect();
+        let is_spare = |view: &View| {
+            let indexes = full.iter().filter_map(|peer| view.index_of(peer));
+            let staying = indexes.fold(view.replica_set.readable(), |mask, index| mask & !(1 << index));
+            self.shortage.allows_drop(&ids, staying.count_ones(), view.replica_set.min_in_sync)
+        };
+        // A change wakes all queues and tasks, so none is made in vain.
+        if !is_spare(&self.view()) {
+            return false;
+        }
+        self.change(|view| {
+            let is_spare = is_spare(view);
+            full.iter().filter(|_| is_spare).for_each(|peer| self.note_failure(peer, reason.into()));
+            is_spare
         })
     }
 

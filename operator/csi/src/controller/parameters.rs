@@ -188,6 +188,7 @@ mod tests {
             ("replicas", "4", "or \"3\""),
             ("rebuildBandwidth", "9MB/s", "100Mi"),
             ("replaceAfter", "10", "10m"),
+            ("minInSync", "0", "or \"3\""),
             ("checksums", "on", "\"true\" or \"false\""),
             ("writeCache", "true", "WriteThrough or Unsafe"),
             ("scrubInterval", "0", "7d, or never"),

@@ -103,6 +103,7 @@ impl Volume {
             snapshots_to_take: Vec::new(),
             snapshots: Vec::new(),
             write_through: false,
+            has_replacement: false,
         };
         let mut volume =
             Self { nodes: Vec::new(), order, setup, revision: 1, attached: AttachedHosts::default() };

@@ -349,9 +349,7 @@ impl Target {
             changed: Box::new(move || changed.ring_for(id)),
         };
         let mirror = Mirror::start(&context.node.handle, setup, spec.replication);
-        if spec.volume.policy.checksums {
-            mirror.enable_checksums();
-        }
+        mirror.apply_policy(&spec.volume.policy);
         let version = spec.replication.set_version;
         Self { mirror, version, optimized: false, probed: false, attached_revision: None, drain: None }
     }
@@ -365,9 +363,7 @@ impl Target {
     }
 
     fn update(&mut self, spec: ReplicaSpec<'_>) {
-        if spec.volume.policy.checksums {
-            self.mirror.enable_checksums();
-        }
+        self.mirror.apply_policy(&spec.volume.policy);
         if self.is_desired(spec) && spec.replication.set_version >= self.version {
             self.version = spec.replication.set_version;
             self.mirror.update(spec.replication);

@@ -99,6 +99,7 @@ pub(crate) fn replication(roles: &[ReplicaRole]) -> DesiredReplication {
         snapshots_to_take: Vec::new(),
         snapshots: Vec::new(),
         write_through: false,
+        has_replacement: false,
     }
 }
 

@@ -16,7 +16,8 @@ pub(crate) const PAGE: u64 = 4096;
 pub(crate) fn enable(rig: &Rig) -> Scrubber {
     (1..=3).for_each(|id| rig.replica(id).has_checksums = true);
     let mirror = rig.mirror.borrow();
-    mirror.as_ref().inspect(|mirror| mirror.enable_checksums()).expect("a mirror runs").scrubber()
+    let policy = basalt_desired::VolumePolicy { checksums: true, ..Default::default() };
+    mirror.as_ref().inspect(|mirror| mirror.apply_policy(&policy)).expect("a mirror runs").scrubber()
 }
 
 /// Changes a block of a replica where no checksum shows it.
@@ -272,7 +273,7 @@ fn a_refused_write_is_rolled_back_from_a_replica_without_doubts() {
         enable(&rig);
         rig.sleep(SECOND).await;
         (1..=3).for_each(|id| rig.replica(id).fault = Some(Fault::Full));
-        assert_eq!(rig.begin_write(0, 4..6, 2).await, Err(IoError::CapacityExceeded));
+        assert_eq!(rig.persist(4..6, 2).await, Err(IoError::CapacityExceeded));
         assert_eq!([1, 2, 3].map(|id| rig.replica(id).blocks[&5]), [1; 3]);
     });
 }
@@ -290,8 +291,10 @@ fn a_rollback_among_replicas_in_doubt_does_not_spread_rot() {
             rig.start();
             enable(&rig);
             rig.sleep(SECOND).await;
+            rig.require_in_sync(3);
             (1..=full).for_each(|id| rig.replica(id).fault = Some(Fault::Full));
-            assert_eq!(rig.begin_write(0, 4..7, 2).await, Err(IoError::CapacityExceeded));
+            // The first attempt ends with a path error, and its rollback meets the doubts.
+            assert_eq!(rig.begin_write(0, 4..7, 2).await, Err(IoError::Fenced));
             assert_eq!([1, 2, 3].map(|id| rig.replica(id).blocks[&5]), [byte; 3], "{full}, {unverified}");
             assert_eq!(rig.read(4..7).await, Ok(vec![0, byte, 1]));
             rig.settle().await;
@@ -313,7 +316,7 @@ fn a_rollback_does_not_spread_rot_if_a_replica_cannot_verify() {
             rig.sleep(SECOND).await;
             (1..=3).for_each(|id| rig.replica(id).fault = Some(Fault::Full));
             rig.replica(failing).fails_to_verify = true;
-            assert_eq!(rig.begin_write(0, 4..7, 2).await, Err(IoError::CapacityExceeded));
+            assert_eq!(rig.persist(4..7, 2).await, Err(IoError::CapacityExceeded));
             assert_eq!([1, 2, 3].map(|id| rig.replica(id).blocks[&5]), [1; 3], "{failing}");
         });
     }
@@ -328,7 +331,7 @@ fn a_refused_write_to_a_lost_page_drops_no_replica() {
             rig.replica(id).unreadable = [1].into();
             rig.replica(id).fault = Some(Fault::Full);
         }
-        assert_eq!(rig.begin_write(0, 0..3, 2).await, Err(IoError::CapacityExceeded));
+        assert_eq!(rig.persist(0..3, 2).await, Err(IoError::CapacityExceeded));
         rig.write(0..1, 3).await;
         assert_eq!(rig.members(), [1, 2, 3]);
         assert_eq!(rig.stats().member_failures, 0);

@@ -155,20 +155,6 @@ fn read_errors_are_answered_and_repaired() {
 }
 
 #[test]
-fn a_write_that_a_full_pool_refuses_is_undone() {
-    for full in [3..=3, 1..=3] {
-        serving(async |rig| {
-            rig.write(0..1, 1).await;
-            full.for_each(|id| rig.replica(id).fault = Some(Fault::Full));
-            assert_eq!(rig.begin_write(0, 0..3, 2).await, Err(IoError::CapacityExceeded));
-            assert!((1..=3).all(|id| rig.replica(id).blocks == Blocks::from([(0, 2)])));
-            rig.write(0..1, 3).await;
-            assert_eq!(rig.members(), [1, 2, 3]);
-        });
-    }
-}
-
-#[test]
 fn snapshots_under_load_are_equal() {
     serving(async |rig| {
         let ids = [1, 2, 3].map(|n| VolumeId::from_bytes([n; 16]));

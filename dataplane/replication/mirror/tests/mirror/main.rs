@@ -11,5 +11,6 @@ mod rebuild;
 mod replica;
 mod rig;
 mod set_changes;
+mod shortage;
 mod takeover;
 mod verdicts;

@@ -108,6 +108,7 @@ impl Rig {
             snapshots_to_take: Vec::new(),
             snapshots: Vec::new(),
             write_through: false,
+            has_replacement: false,
         };
         Self {
             hosts: handles
@@ -191,6 +192,11 @@ impl Rig {
         self.order(|order| order.replicas[id - 1].role = role);
     }
 
+    pub(crate) fn require_in_sync(&self, count: u32) {
+        let policy = basalt_desired::VolumePolicy { min_in_sync: Some(count), ..Default::default() };
+        self.mirror.borrow().as_ref().expect("a mirror runs").apply_policy(&policy);
+    }
+
     pub(crate) fn members(&self) -> Vec<usize> {
         (1..=3).filter(|id| self.order.borrow().replicas[id - 1].role.is_member()).collect()
     }
@@ -244,6 +250,16 @@ impl Rig {
         self.handles[host].spawn(async move {
             channel.write(lba, count, filled(blocks.map(|_| byte)), false).await.map(drop)
         })
+    }
+
+    /// Writes as a host does, which repeats a request after a path error.
+    pub(crate) async fn persist(&self, blocks: Range<u64>, byte: u8) -> Result<(), IoError> {
+        loop {
+            let result = self.begin_write(0, blocks.clone(), byte).await;
+            if result != Err(IoError::Fenced) || self.report().phase != MirrorPhase::Serving {
+                return result;
+            }
+        }
     }
 
     pub(crate) async fn write(&self, blocks: Range<u64>, byte: u8) {

@@ -119,7 +119,7 @@ fn the_last_member_is_never_dropped() {
         rig.drop_member(2).await;
         rig.drop_member(3).await;
         rig.replica(1).fault = Some(Fault::Full);
-        assert_eq!(rig.begin_write(0, 0..1, 1).await, Err(IoError::CapacityExceeded));
+        assert_eq!(rig.persist(0..1, 1).await, Err(IoError::CapacityExceeded));
         rig.replica(1).fault = Some(Fault::FailingWrites);
         assert_eq!(rig.begin_write(0, 0..1, 1).await, Err(IoError::Medium));
         assert_eq!(rig.read(0..1).await.unwrap(), [0]);

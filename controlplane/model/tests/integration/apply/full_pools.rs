@@ -1,0 +1,122 @@
+//! Replicas in pools that refuse writes, and the least number of in-sync replicas.
+
+use super::played::*;
+use super::*;
+use basalt_desired::PolicyPatch;
+
+/// Cluster whose thin volume 0 has its replicas on the first nodes.
+fn serving(level: FeatureLevel, nodes: u8, replicas: u8) -> Played {
+    let mut played = Played::of_level(level, replicas.into());
+    played.create(0, VolumeSpec { thin: true, ..replicated(replicas) }).unwrap();
+    (replicas..nodes).for_each(|n| played.add_node(n, ""));
+    played
+}
+
+/// Makes the pools of these nodes 95 % full, where the replica maps `mib`.
+fn fill(played: &mut Played, full: &'static [u8], mib: u64) {
+    played.pool_quirk = Box::new(|n, _, seen| seen.used = Bytes(u64::from(full.contains(&n)) * (950 << 20)));
+    played.deviate(move |n, seen| {
+        if full.contains(&n) {
+            seen.shortfall = Some(Problem { reason: "OutOfSpace".into(), message: "it is full".into() });
+            seen.allocated = Some(Bytes(mib << 20));
+        }
+    });
+}
+
+/// Has the mirror drop the replica on a node.
+fn drop_replica(played: &mut Played, n: u8) {
+    played.reaches = Box::new(move |from, to| (from, to) != (0, n));
+    played.pass(0);
+    assert!(!played.members().contains(&n));
+    played.reaches = Box::new(|_, _| true);
+}
+
+fn may_drop(played: &Played) -> bool {
+    played.order(0).replication.unwrap().has_replacement
+}
+
+fn minimum(count: u32) -> VolumeChange {
+    PolicyPatch { min_in_sync: Some(count), ..PolicyPatch::default() }.into()
+}
+
+#[test]
+fn one_of_two_replicas_may_be_dropped_once_its_replacement_has_a_pool() {
+    for (level, is_told) in [(FeatureLevel::SUPPORTED, true), (FeatureLevel::FLOOR, false)] {
+        let mut played = serving(level, 3, 2);
+        played.slow = true;
+        fill(&mut played, &[1], 0);
+        assert_eq!((played.replicas(), may_drop(&played)), (vec![0, 1, 2], is_told));
+        played.change_leader();
+        played.slow = false;
+        played.pass(10);
+        assert_eq!((played.replicas(), may_drop(&played)), (vec![0, 2], false));
+    }
+}
+
+#[test]
+fn pools_that_fill_together_cost_no_replica() {
+    for (nodes, full) in [(2, &[1][..]), (3, &[1, 2]), (3, &[0, 1])] {
+        let mut played = serving(FeatureLevel::SUPPORTED, nodes, 2);
+        played.slow = true;
+        fill(&mut played, full, 0);
+        (0..3).for_each(|_| played.pass(20));
+        assert_eq!((played.members(), may_drop(&played)), (vec![0, 1], false), "{full:?}");
+    }
+}
+
+#[test]
+fn a_replacement_that_goes_away_allows_no_drop() {
+    let mut played = serving(FeatureLevel::SUPPORTED, 3, 2);
+    played.slow = true;
+    fill(&mut played, &[1], 0);
+    played.lose(2);
+    assert!(!may_drop(&played));
+}
+
+#[test]
+fn a_replica_that_was_dropped_for_space_is_replaced_at_once() {
+    let mut played = serving(FeatureLevel::SUPPORTED, 4, 3);
+    fill(&mut played, &[2], 0);
+    drop_replica(&mut played, 2);
+    played.pass(1);
+    assert_eq!((played.replicas(), played.phase().as_str()), (vec![0, 1, 3], "Online"));
+}
+
+#[test]
+fn a_stale_replica_makes_room_for_its_successor_only_after_trims() {
+    for (mib, replicas) in [(4, vec![0, 1, 2]), (8, vec![0, 1])] {
+        let mut played = serving(FeatureLevel::SUPPORTED, 3, 3);
+        played.data.insert(name(0).to_string(), 4);
+        fill(&mut played, &[2], mib);
+        drop_replica(&mut played, 2);
+        played.pass(599);
+        assert_eq!(played.replicas(), [0, 1, 2]);
+        played.pass(2);
+        assert_eq!(played.replicas(), replicas);
+        fill(&mut played, &[], 0);
+        played.pass(20);
+        assert_eq!(played.members(), [0, 1, 2]);
+    }
+}
+
+#[test]
+fn a_volume_below_its_minimum_says_that_writes_wait() {
+    let mut played = serving(FeatureLevel::SUPPORTED, 3, 3);
+    played.change(minimum(3)).unwrap();
+    assert_eq!(played.order(0).policy.in_sync_min(), 3);
+    played.lose(2);
+    assert_eq!(played.phase(), "Degraded BelowMinInSync");
+    played.change(minimum(2)).unwrap();
+    assert_eq!(played.phase(), "Degraded ReplicaUnavailable");
+}
+
+#[test]
+fn the_minimum_is_never_above_the_count() {
+    let mut played = serving(FeatureLevel::SUPPORTED, 3, 2);
+    played.change(minimum(2)).unwrap();
+    for refusal in [played.change(minimum(0)), played.change(minimum(3)), played.count(1)] {
+        assert!(refusal.unwrap_err().to_string().contains("minInSync must be from 1 to the number of"));
+    }
+    let refusal = serving(FeatureLevel::FLOOR, 2, 2).change(minimum(2)).unwrap_err();
+    assert!(matches!(refusal, Refusal::FeatureLevel { .. }), "{refusal}");
+}
