@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use basalt_clock::{Random, SeededRandom};
-use basalt_nvme_wire::Status;
 use basalt_nvmf_host::HostOptions;
 use basalt_nvmf_tcp::host::MultipathOptions;
-use basalt_nvmf_tcp::host::blocking::{BlockingError, Session};
+use basalt_nvmf_tcp::host::blocking::Session;
 use basalt_nvmf_transport::{HostId, Nqn};
 use basalt_wait::{Timeout, pause};
 
@@ -119,23 +118,22 @@ fn work(session: &Session, number: u8, progress: &Progress) -> Result<Vec<u8>> {
         let data = &mut model[offset..][..(1 + below(UNITS_MAX)?) * UNIT_BYTES];
         let lba = ((usize::from(number) * SHARE_BYTES + offset) / block) as u64;
         let blocks = u32::try_from(data.len() / block)?;
-        let read = || session.read(1, lba, blocks);
         let (started, kind) = (Instant::now(), below(20)?);
         match kind {
             0 => session.flush(1)?,
             1 => {
-                let zeroes = vec![0; data.len()];
-                note(data, &zeroes, session.deallocate(1, lba, blocks), read)?;
+                session.deallocate(1, lba, blocks)?;
+                data.fill(0);
             }
-            2..10 => ensure!(read()? == data, "{blocks} blocks at {lba} are wrong"),
+            2..10 => ensure!(session.read(1, lba, blocks)? == data, "{blocks} blocks at {lba} are wrong"),
             _ => {
                 let sectors: Vec<_> = stamps
                     .by_ref()
                     .take(data.len() / 512)
                     .map(|stamp| stamp.to_le_bytes().repeat(64))
                     .collect();
-                let new = sectors.concat();
-                note(data, &new, session.write(1, lba, &new), read)?;
+                data.copy_from_slice(&sectors.concat());
+                session.write(1, lba, data)?;
             }
         }
         progress.wait_us_max.fetch_max(u64::try_from(started.elapsed().as_micros())?, Ordering::Relaxed);
@@ -143,28 +141,4 @@ fn work(session: &Session, number: u8, progress: &Progress) -> Result<Vec<u8>> {
         pause("the pace of the load", REST);
     }
     Ok(model)
-}
-
-/// Updates the model after a write. One that has met a full disk leaves each sector old or new, and the next
-/// read says which.
-fn note(
-    model: &mut [u8],
-    new: &[u8],
-    outcome: Result<(), BlockingError>,
-    read: impl Fn() -> Result<Vec<u8>, BlockingError>,
-) -> Result<()> {
-    match outcome {
-        Ok(()) => model.copy_from_slice(new),
-        Err(BlockingError::Status { status, .. }) if status.bare() == Status::CAPACITY_EXCEEDED => {
-            let found = read()?;
-            let mut sectors = found.chunks(512).zip(model.chunks(512).zip(new.chunks(512)));
-            ensure!(
-                sectors.all(|(found, (old, new))| found == old || found == new),
-                "a refused write left foreign data"
-            );
-            model.copy_from_slice(&found);
-        }
-        Err(error) => return Err(error.into()),
-    }
-    Ok(())
 }

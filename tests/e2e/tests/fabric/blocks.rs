@@ -119,6 +119,17 @@ impl Host {
         Ok(self.session.write(1, block * u64::from(self.sectors), &tag.content(block))?)
     }
 
+    /// Writes one block in every 64 KiB until a write fails. Each takes a whole chunk of its pool.
+    pub(crate) fn flood(&self) -> BlockingError {
+        let mut lba = 0;
+        loop {
+            if let Err(error) = self.session.write(1, lba, &[1; BLOCK_BYTES]) {
+                return error;
+            }
+            lba += 16 * u64::from(self.sectors);
+        }
+    }
+
     pub(crate) fn read(&self, block: u64, count: u32) -> Result<Vec<u8>, BlockingError> {
         self.session.read(1, block * u64::from(self.sectors), count * self.sectors)
     }

@@ -12,6 +12,7 @@ mod linux;
 mod recovery;
 mod releases;
 mod rot;
+mod space;
 mod storms;
 
 use std::path::Path;
@@ -32,6 +33,7 @@ const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
     ("nightly_linux_6_1_fails_over", |fabric| linux::fails_over(fabric, Kernel::V6_1)),
     ("nightly_limits_hold_under_fio", limits::hold_under_fio),
     ("nightly_twenty_minutes_of_faults", storms::long),
+    ("one_full_pool_fails_no_write", space::filled_by_a_neighbour),
     ("a_rebalance_outlives_the_control_plane", balance::rebalanced),
     ("nightly_a_dead_disk_is_replaced_by_naming_the_new_one", balance::replaced_disk),
     ("nightly_a_replica_behind_a_lost_cache_is_rebuilt", cache::lost),

@@ -4,7 +4,7 @@
 use super::causes::{Losses, RecentFailures, Refusal};
 use super::hosts::HostError;
 use super::users::Snapshot;
-use super::volume::Volume;
+use super::volume::{Volume, node_number};
 use super::world::World;
 use crate::control::invariants::broken;
 use crate::control::pool_name;
@@ -12,7 +12,7 @@ use crate::data::node::Node;
 use crate::data::volume::Ask;
 use crate::run::Violation;
 use basalt_clock::{Instant, mark};
-use basalt_model::{ReplicaRole, VolumeId, VolumeName, VolumeState};
+use basalt_model::{ReplicaRole, State, VolumeId, VolumeName, VolumeState};
 use basalt_nvme_wire::Status;
 use basalt_reactor::sim::DiskFailures;
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,6 +95,18 @@ impl Damage {
     }
 }
 
+/// Returns true if a mirror must drop its replicas on the `full` nodes instead of failing a write: two other
+/// members stay, and each snapshot has a holder among them.
+fn can_spare_full_pools(state: &State, volume: &Volume, full: &BTreeSet<usize>) -> bool {
+    let staying = &volume.roles.members() - full;
+    let origin = state.volumes().get(&volume.id).and_then(|volume| volume.restored_from);
+    let is_listed = |it: &&basalt_model::Snapshot| it.source == volume.id || Some(it.id) == origin;
+    let is_held = |snapshot: &basalt_model::Snapshot| {
+        snapshot.replicas().members().any(|it| staying.contains(&node_number(&it.placement.node)))
+    };
+    staying.len() >= 2 && state.snapshots().values().filter(is_listed).all(is_held)
+}
+
 impl World {
     /// Begins to watch a disk that is about to fail.
     pub(super) fn watch_disk(&mut self, node: usize) {
@@ -162,7 +174,8 @@ impl World {
                 .filter(|volume| volume.roles.members().contains(node) || volume.awaits_departure(*node));
             for volume in affected {
                 if self.state.volumes().get(&volume.id).is_some_and(|volume| volume.spec.thin) {
-                    volume.member_was_full = volume.member_was_full.max(was_full);
+                    let was_needed = !can_spare_full_pools(&self.state, volume, &self.damage.full);
+                    volume.member_was_full = volume.member_was_full.max(was_full.filter(|_| was_needed));
                 } else if usage.reserved > 0 && unreserved < usage.extent {
                     mark!("member-full-with-thick-snapshot");
                 }

@@ -268,8 +268,13 @@ pub(super) const SCRIPTS: &[Script] = &[
     },
     Script {
         name: "full pool",
-        bugs: &["mirror-refused-write-stays"],
+        bugs: &[],
         steps: &[Quiet, Act(Snapshot, Target), Sleep(600), Act(FillPool, Member), Sleep(600), Load, Load, Sleep(1_000)],
+    },
+    Script {
+        name: "full pools",
+        bugs: &["mirror-refused-write-stays"],
+        steps: &[Quiet, Act(Snapshot, Target), Sleep(600), Act(FillPool, Standby), Act(FillPool, Other), Sleep(600), Load, Sleep(10_500), Load, Sleep(500)],
     },
     Script {
         name: "rot of metadata",
