@@ -428,7 +428,7 @@ tests:
     - exp_labels: {severity: critical, volume: full}
       exp_annotations:
         summary: Writes to volume full that need new space are refused
-        description: The pool of one of its replicas is full. `kubectl describe bv full` says which.
+        description: The pool of one of its replicas is full. `kubectl describe bv full` says which. Hosts get errors unless the volume can go on without that replica.
 - name: caches that are lost, offline, stuck, at their limit, and at rest
   interval: 1m
   input_series:
