@@ -23,6 +23,7 @@ mod kubernetes;
 pub mod limits;
 pub mod login;
 mod manifests;
+pub mod mounts;
 pub mod nodes;
 pub mod nvme;
 mod object_name;

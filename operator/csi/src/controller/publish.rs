@@ -115,8 +115,10 @@ async fn admit(
                     return Err(no_login(name, &wanted.node));
                 }
                 let attachments: Vec<_> = volume.spec.attachments.iter().chain([wanted]).collect();
+                // A node that has died may have left a report. One that still has failed mounts repeats it.
+                let report = basalt_crds::mounts::annotation(&wanted.node);
                 let patch = json!({
-                    "metadata": {"annotations": {MODE_ANNOTATION: mode.as_str_name()}},
+                    "metadata": {"annotations": {MODE_ANNOTATION: mode.as_str_name(), report: null}},
                     "spec": {"attachments": attachments, "logins": {&wanted.node: login}},
                 });
                 if let Some(volume) = call.volumes.patch(&volume, patch).await? {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use basalt_crds::login::SealedLogin;
-use basalt_crds::{StorageNode, Volume, firewall, quiesce, trim};
+use basalt_crds::{StorageNode, Volume, firewall, mounts, quiesce, trim};
 use futures::{Stream, StreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use kube::api::{ObjectMeta, Patch, PatchParams};
@@ -115,6 +115,13 @@ impl Apiserver {
         let key = format!("{}{host}", quiesce::REPORT_PREFIX);
         let patch = Patch::Merge(json!({"metadata": {"annotations": {key: json!(report).to_string()}}}));
         ask(self.volumes.patch(volume, &PatchParams::default(), &patch)).await.map(drop)
+    }
+
+    /// Writes or removes this node's report of failed mounts.
+    pub(super) async fn report_mounts(&self, volume: &Volume, report: Option<&mounts::Report>) -> Result<()> {
+        let annotations = json!({mounts::annotation(&self.node): report.map(|it| json!(it).to_string())});
+        let patch = Patch::Merge(json!({"metadata": {"uid": volume.uid(), "annotations": annotations}}));
+        ask(self.volumes.patch(&volume.name_any(), &PatchParams::default(), &patch)).await.map(drop)
     }
 
     pub(super) async fn node(&self) -> Result<ObjectMeta> {

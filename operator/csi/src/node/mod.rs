@@ -8,6 +8,7 @@
 mod apiserver;
 mod connection;
 mod fabrics;
+mod failures;
 mod file_system;
 mod firewall;
 mod follow;
@@ -22,6 +23,7 @@ mod methods;
 mod mounts;
 mod nfs;
 mod paths;
+mod publications;
 mod publish;
 mod quiesce;
 mod records;
@@ -71,6 +73,7 @@ pub struct Node {
     apiserver: Apiserver,
     initiator: basalt_initiator::Client,
     records: Records,
+    publications: publications::Publications,
     freezer: Freezer,
     nfs: nfs::Client,
     /// Locks of mounts and file systems. A holder may hang on its device.
@@ -112,6 +115,7 @@ impl Node {
             name,
             initiator: basalt_initiator::Client::new(initiator),
             records,
+            publications: publications::Publications::new(folder),
             freezer,
             nfs: nfs::Client::default(),
             mount_locks: Locks::default(),
@@ -154,6 +158,7 @@ impl Node {
             () = follow::volumes(&self) => (),
             () = follow::node_object(&self) => (),
             () = follow::shares(&self, endpoint.with_file_name("shares")) => (),
+            () = failures::monitor(&self) => (),
             () = firewall::maintain(&self) => (),
             () = self.freezer.sweep(false) => (),
             () = stop => (),

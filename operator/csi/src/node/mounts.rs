@@ -94,7 +94,7 @@ impl Mount {
             || (self.file_system.ends_with("tmpfs") && fs::metadata(&self.point).is_ok_and(is_the_file))
     }
 
-    fn parse(line: &str) -> Option<Self> {
+    pub(super) fn parse(line: &str) -> Option<Self> {
         let (mount, superblock) = line.split_once(" - ")?;
         let [_, _, number, _, point, flags, ..] = mount.split(' ').collect::<Vec<_>>()[..] else {
             return None;

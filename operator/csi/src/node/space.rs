@@ -1,21 +1,22 @@
 //! Space of staged volumes: statistics with the condition, and expansion.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use basalt_crds::mounts::Cause;
 use tonic::Status;
 
 use super::connection::{self, Device, Health};
 use super::mounts::{self, Mount};
 use super::system::{cannot, wait_for};
-use super::{Node, Result, file_system};
+use super::{Node, Result, failures, file_system};
 use crate::signed;
 use crate::v1::volume_usage::Unit;
 use crate::v1::{NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage};
 
 const LOST: &str =
     "the volume's device is gone, because the node was cut off or basalt-initiator has ended: delete the pod";
+const ERRORS: &str = "the file system has reported errors: see the node's kernel log, then delete the pod";
 
 pub(super) async fn statistics(node: &Node, volume: &str, path: &Path) -> Result<NodeGetVolumeStatsResponse> {
     let mount = mounts::at(path)?.ok_or_else(|| not_at(volume, path))?;
@@ -55,23 +56,17 @@ pub(super) async fn expand(node: &Node, volume: &str, path: &Path, bytes_min: u6
 }
 
 fn problem(health: &Health, mount: &Mount) -> Option<&'static str> {
-    let device = match health {
-        Health::Connected(device) if fs::metadata(device).is_ok_and(|file| mount.is_of(file.rdev())) => {
-            device
-        }
-        Health::Reconnecting(_) => {
+    let device = match (failures::of(health, mount, !mount.read_only), health) {
+        (Some(Cause::FileSystemStopped), _) => return Some(ERRORS),
+        (Some(_), _) | (None, Health::Lost) => return Some(LOST),
+        (None, Health::Reconnecting(_)) => {
             return Some("I/O waits for the volume's target: check `kubectl get bv` and the network");
         }
-        _ => return Some(LOST),
+        (None, Health::Connected(device)) => device,
     };
     let ext4_errors =
         fs::read_to_string(Path::new("/sys/fs/ext4").join(device.file_name()?).join("errors_count"));
-    let has_failed = (mount.refuses_writes && !mount.read_only)
-        || ext4_errors.is_ok_and(|count| count.trim() != "0")
-        || fs::metadata(&mount.point).is_err();
-    has_failed.then_some(
-        "the file system has reported errors: see the node's kernel log, then stop the pod and start it again",
-    )
+    ext4_errors.is_ok_and(|count| count.trim() != "0").then_some(ERRORS)
 }
 
 fn usage(path: &Path) -> Result<Vec<VolumeUsage>> {

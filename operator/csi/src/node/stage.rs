@@ -14,7 +14,7 @@ use super::logins::{self, OwnLogin};
 use super::mounts::{self, Options};
 use super::records::Record;
 use super::system::warn;
-use super::{Node, Result, hidden_keys};
+use super::{Node, Result, failures, hidden_keys};
 use crate::capability::{Access, Capability, FileSystem};
 use crate::context::Attach;
 
@@ -40,6 +40,7 @@ impl Staging {
 /// unpublished.
 pub(super) async fn stage(node: &Node, staging: &Staging) -> Result<(Record, Device)> {
     let name = &staging.volume;
+    unstage_if_stopped(node, staging).await?;
     let record = prepare(node, staging).await?;
     let volume = connection::connect(node, &record).await?;
     let device = connection::device(node, &record).await?;
@@ -117,6 +118,27 @@ pub(super) async fn unstage(node: &Node, name: &str, path: &Path) -> Result<()> 
         }
     }
     connection::disconnect(node, name).await
+}
+
+/// Unstages a volume whose file system has stopped. Its device goes too: while any mount namespace has a copy
+/// of the old mount, Linux would give a new mount of that device the same stopped file system.
+async fn unstage_if_stopped(node: &Node, staging: &Staging) -> Result<()> {
+    let name = &staging.volume;
+    let Some(record) = node.records.get(name)?.filter(|record| staging.matches(record)) else {
+        return Ok(());
+    };
+    if !failures::has_stopped(node, &record, &staging.options).await? {
+        return Ok(());
+    }
+    if let Some(user) = failures::user_of(&record)? {
+        return Err(Status::failed_precondition(format!(
+            "the file system of Volume {name} has stopped, and can be mounted anew only after all its pods on \
+             this node have ended: delete the pod that has {}",
+            user.display()
+        )));
+    }
+    tracing::warn!(volume = name, "the file system has stopped; staging it anew");
+    unstage(node, name, &staging.path).await
 }
 
 /// Returns the record of a working connection. Otherwise clears the remains of an earlier one, and returns a
