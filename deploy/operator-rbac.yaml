@@ -34,6 +34,8 @@ rules:
   - {apiGroups: [basalt.storage], resources: [groupsnapshots], verbs: [list, patch]}
   - {apiGroups: [basalt.storage], resources: [groupsnapshots/status], verbs: [patch]}
   - {apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], resourceNames: [groupsnapshots.basalt.storage], verbs: [get]}
+  # Events on claims are in the namespaces of those.
+  - {apiGroups: [events.k8s.io], resources: [events], verbs: [create]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

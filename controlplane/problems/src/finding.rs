@@ -10,13 +10,14 @@ use crate::manual::{self, Advice};
 use crate::words::{joined, printable};
 
 /// Reasons with which I/O waits, fails or may return wrong data, or with which no request is carried out.
-const CRITICAL: [&str; 14] = [
+const CRITICAL: [&str; 15] = [
     "BlocksLost",
     "CacheLost",
     "ControlPlaneUnreachable",
     "Full",
     "HostCutOff",
     "KeyUnavailable",
+    "MountFailed",
     "NoRecord",
     "NotRestored",
     "OperatorDown",

@@ -102,6 +102,8 @@ kubeletDir: /var/lib/kubelet
 controllerNodeSelector: {}
 # Lets the operator delete a dead node's pods that use only Basalt volumes. Grants it the deletion of pods in all namespaces.
 deletePodsOfDeadNodes: false
+# Lets the operator delete a pod whose mount is dead or has become read-only, so that its controller replaces it. Grants the same deletion.
+restartPodsOfFailedMounts: false
 
 encryption:
   # With an address, new wrapping keys of encrypted volumes are kept in the transit engine of Vault or OpenBao, and not in Secrets.

@@ -3,22 +3,22 @@
 //! The loop has no cache. It lists the nodes, and reads pods and claims only while a node is dead.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Debug;
 use std::time::Duration;
 
-use basalt_crds::{GROUP, Volume, pages};
-use basalt_plan::dead_nodes::{ClaimName, Observed, Step, claims, dead, plan};
+use basalt_crds::{StorageNode, pages};
+use basalt_plan::dead_nodes::{ClaimName, Observed, Step, claims, dead, plan, still_in_use};
 use basalt_plan::{Event, EventKind};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{DeleteParams, ListParams, Preconditions};
-use kube::{Api, Client, Resource, ResourceExt};
-use serde::de::DeserializeOwned;
+use kube::api::{Patch, PatchParams};
+use kube::{Api, Client, ResourceExt};
+use serde_json::json;
 use tokio::sync::{OnceCell, watch};
 
 use crate::events::Recorder;
-use crate::leadership::{Leadership, LeadershipLost};
+use crate::leadership::Leadership;
+use crate::pods::{Pods, StepError};
 
 /// Pause between two passes while no pod is leaving.
 const IDLE_PAUSE: Duration = Duration::from_secs(10);
@@ -32,23 +32,15 @@ const PASS_TIME_MAX: Duration = Duration::from_secs(60);
 pub struct DeadNodes {
     kube: Client,
     recorder: Recorder,
-    leadership: Leadership,
-}
-
-/// Reason why a step was not taken.
-#[derive(Debug, thiserror::Error)]
-enum StepError {
-    #[error(transparent)]
-    Apiserver(#[from] kube::Error),
-    #[error(transparent)]
-    Leadership(#[from] LeadershipLost),
+    pods: Pods,
 }
 
 impl DeadNodes {
     /// Returns a deleter whose events name `instance`.
     #[must_use]
     pub fn new(kube: Client, instance: String, leadership: Leadership) -> Self {
-        Self { recorder: Recorder::new(kube.clone(), instance), kube, leadership }
+        let pods = Pods { kube: kube.clone(), leadership };
+        Self { recorder: Recorder::new(kube.clone(), instance), kube, pods }
     }
 
     /// Runs until the future is dropped. `reached` is true while the control plane answers.
@@ -84,7 +76,14 @@ impl DeadNodes {
         for node in dead(&nodes, Timestamp::now()) {
             let name = node.name_any();
             let (observed, attachments) = self.observe(&name, &all_attachments).await?;
-            for (pod, step) in plan(&name, &observed) {
+            let planned = plan(&name, &observed);
+            let deleted = planned.iter().filter(|(_, step)| *step == Step::Delete).map(|(pod, _)| *pod);
+            if let Some(kept) = still_in_use(node, &observed, &Vec::from_iter(deleted))
+                && let Err(error) = self.set_volumes_in_use(node, &kept).await
+            {
+                tracing::warn!(node = name, %error, "cannot release the volumes; they move up to a minute later");
+            }
+            for (pod, step) in planned {
                 match self.take(node, pod, &step, &attachments).await {
                     Ok(()) => steps += 1,
                     Err(error) => {
@@ -103,12 +102,10 @@ impl DeadNodes {
         node: &str,
         all: &OnceCell<Vec<VolumeAttachment>>,
     ) -> kube::Result<(Observed, BTreeMap<ClaimName, VolumeAttachment>)> {
-        let fields = format!("spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed");
-        let pods =
-            Api::<Pod>::all(self.kube.clone()).list(&ListParams::default().fields(&fields)).await?.items;
+        let pods = self.pods.on(node).await?;
         let (mut volumes, mut claim_by_persistent_volume) = (BTreeMap::new(), BTreeMap::new());
         for claim in pods.iter().flat_map(claims).collect::<BTreeSet<_>>() {
-            if let Some((persistent_volume, volume)) = self.resolve(&claim).await? {
+            if let Some((persistent_volume, volume)) = self.pods.resolve(&claim).await? {
                 claim_by_persistent_volume.insert(persistent_volume, claim.clone());
                 volumes.insert(claim, volume);
             }
@@ -124,21 +121,28 @@ impl DeadNodes {
                 attachment.spec.node_name == node && attachment.metadata.deletion_timestamp.is_none();
             stands.then(|| (claim.clone(), attachment.clone()))
         });
-        Ok((Observed { pods, volumes }, attachments.collect()))
+        let attachments = attachments.collect();
+        Ok((Observed { pods, volumes, is_running: self.is_running(node).await? }, attachments))
     }
 
-    /// Returns the name of a claim's PersistentVolume, and its `Volume`. Returns `None` for a claim that is
-    /// not bound to Basalt.
-    async fn resolve(&self, (namespace, name): &ClaimName) -> kube::Result<Option<(String, Volume)>> {
-        let claim = get::<PersistentVolumeClaim>(Api::namespaced(self.kube.clone(), namespace), name).await?;
-        // The owner of a claim that is not bound can name anybody's PersistentVolume in it.
-        let bound =
-            claim.and_then(|claim| (claim.status?.phase? == "Bound").then_some(claim.spec?.volume_name?));
-        let Some(bound) = bound else { return Ok(None) };
-        let persistent = get::<PersistentVolume>(Api::all(self.kube.clone()), &bound).await?;
-        let source = persistent.and_then(|volume| volume.spec?.csi).filter(|source| source.driver == GROUP);
-        let Some(source) = source else { return Ok(None) };
-        Ok(get(Api::all(self.kube.clone()), &source.volume_handle).await?.map(|volume| (bound, volume)))
+    /// Returns true if the machine has a daemon that is connected to the control plane.
+    async fn is_running(&self, node: &str) -> kube::Result<bool> {
+        let storage = Api::<StorageNode>::all(self.kube.clone()).get_opt(node).await?;
+        let conditions = storage.and_then(|it| it.status).map(|it| it.conditions).unwrap_or_default();
+        Ok(conditions.iter().any(|it| it.type_ == "Connected" && it.status == "True"))
+    }
+
+    /// Replaces a Node's `status.volumesInUse`, unless its kubelet has changed the list meanwhile.
+    async fn set_volumes_in_use(&self, node: &Node, kept: &[String]) -> Result<(), StepError> {
+        let (path, listed) = ("/status/volumesInUse", node.status.as_ref().map(|it| &it.volumes_in_use));
+        let steps = json!([
+            {"op": "test", "path": path, "value": listed},
+            {"op": "replace", "path": path, "value": kept},
+        ]);
+        let patch = Patch::<()>::Json(serde_json::from_value(steps).map_err(kube::Error::SerdeError)?);
+        let (nodes, name) = (Api::<Node>::all(self.kube.clone()), node.name_any());
+        self.pods.leadership.within(nodes.patch_status(&name, &PatchParams::default(), &patch)).await??;
+        Ok(())
     }
 
     async fn take(
@@ -151,14 +155,14 @@ impl DeadNodes {
         let namespace = pod.namespace().unwrap_or_default();
         let pods = Api::namespaced(self.kube.clone(), &namespace);
         match step {
-            Step::Terminate { grace_seconds } => self.delete(pods, pod, *grace_seconds).await?,
+            Step::Terminate { grace_seconds } => self.pods.delete(pods, pod, *grace_seconds).await?,
             Step::CutOff(claims) => {
                 for attachment in claims.iter().filter_map(|claim| attachments.get(claim)) {
-                    self.delete(Api::all(self.kube.clone()), attachment, 0).await?;
+                    self.pods.delete(Api::all(self.kube.clone()), attachment, 0).await?;
                 }
             }
             Step::Delete => {
-                self.delete(pods, pod, 0).await?;
+                self.pods.delete(pods, pod, 0).await?;
                 let name = pod.name_any();
                 let note = format!(
                     "deleted pod {namespace}/{name}: the node is unreachable and cut off from its volumes"
@@ -170,24 +174,6 @@ impl DeadNodes {
         }
         Ok(())
     }
-
-    /// Deletes an object, and never a successor of the same name.
-    async fn delete<K>(&self, api: Api<K>, object: &K, grace_seconds: u32) -> Result<(), StepError>
-    where
-        K: Resource + Clone + Debug + DeserializeOwned,
-    {
-        let same = Preconditions { uid: object.uid(), resource_version: None };
-        let params = DeleteParams::default().preconditions(same).grace_period(grace_seconds);
-        match self.leadership.within(api.delete(&object.name_any(), &params)).await? {
-            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
-            deleted => Ok(deleted.map(drop)?),
-        }
-    }
-}
-
-/// Reads the object that a field names. Kubernetes does not check such a field.
-async fn get<K: Clone + Debug + DeserializeOwned>(api: Api<K>, name: &str) -> kube::Result<Option<K>> {
-    if basalt_crds::is_object_name(name) { api.get_opt(name).await } else { Ok(None) }
 }
 
 #[cfg(test)]

@@ -6,13 +6,13 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use basalt_crds::{CLAIM_ANNOTATION, FIELD_MANAGER};
+use basalt_crds::{CLAIM_ANNOTATION, FIELD_MANAGER, is_object_name};
 use basalt_plan as plan;
-use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim};
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Api, Patch, PatchParams, PostParams};
+use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use kube::{Client, Error, Resource};
 use serde_json::json;
 
@@ -20,6 +20,8 @@ use crate::expiring::ExpiringMap;
 
 /// Longest note of an event that the apiserver takes (kubernetes 1.34, `pkg/apis/core/validation/events.go`).
 const NOTE_BYTES_MAX: usize = 1024;
+/// Longest part of an object's name in the name of its event, which has at most 253 bytes.
+const NAME_BYTES_MAX: usize = 220;
 /// Namespace of events about objects that have none: the apiserver takes this one and `kube-system` (the same
 /// file).
 const NAMESPACE: &str = "default";
@@ -29,6 +31,7 @@ const COUNTED: Duration = Duration::from_secs(360);
 /// Writes events to one apiserver. Clones share their memory.
 #[derive(Clone)]
 pub(crate) struct Recorder {
+    client: Client,
     api: Api<Event>,
     instance: String,
     published: Arc<Mutex<ExpiringMap<EventKey, RecordedEvent>>>,
@@ -43,6 +46,20 @@ struct EventKey {
     note: String,
 }
 
+impl EventKey {
+    fn of(regarding: &ObjectReference, event: &plan::Event) -> Self {
+        Self {
+            uid: regarding.uid.clone(),
+            kind: match event.kind {
+                plan::EventKind::Normal => "Normal",
+                plan::EventKind::Warning => "Warning",
+            },
+            reason: event.reason.clone(),
+            note: shortened(&event.note).to_owned(),
+        }
+    }
+}
+
 /// Event that was published.
 #[derive(Debug, Clone)]
 struct RecordedEvent {
@@ -54,7 +71,7 @@ impl Recorder {
     /// Writes as `instance`, which events name.
     pub(crate) fn new(client: Client, instance: String) -> Self {
         let published = Arc::new(Mutex::new(ExpiringMap::new(COUNTED)));
-        Self { api: Api::namespaced(client, NAMESPACE), instance, published }
+        Self { api: Api::namespaced(client.clone(), NAMESPACE), client, instance, published }
     }
 
     /// Publishes an event about a cluster-scoped object, with the object's claim if it has one.
@@ -64,15 +81,7 @@ impl Recorder {
         event: &plan::Event,
     ) -> Result<(), Error> {
         let (regarding, event) = (object.object_ref(&()), with_claim(event, object.meta()));
-        let key = EventKey {
-            uid: regarding.uid.clone(),
-            kind: match event.kind {
-                plan::EventKind::Normal => "Normal",
-                plan::EventKind::Warning => "Warning",
-            },
-            reason: event.reason.clone(),
-            note: shortened(&event.note).to_owned(),
-        };
+        let key = EventKey::of(&regarding, &event);
         let before = self.published().get(&key, Instant::now()).cloned();
         let published = match before {
             Some(before) => match self.count(before).await {
@@ -86,8 +95,30 @@ impl Recorder {
         Ok(())
     }
 
+    /// Publishes an event about a PersistentVolumeClaim, if that exists. `kubectl describe` finds events by
+    /// UID, so the claim is read first: by a list, which is the right that the operator has.
+    pub(crate) async fn publish_on_claim(
+        &self,
+        namespace: &str,
+        name: &str,
+        event: &plan::Event,
+    ) -> Result<(), Error> {
+        if !is_object_name(namespace) || !is_object_name(name) {
+            return Ok(());
+        }
+        let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), namespace);
+        for claim in claims.list(&ListParams::default().fields(&format!("metadata.name={name}"))).await? {
+            let regarding = claim.object_ref(&());
+            let key = EventKey::of(&regarding, event);
+            self.create(regarding, &key).await?;
+        }
+        Ok(())
+    }
+
     async fn create(&self, regarding: ObjectReference, key: &EventKey) -> Result<RecordedEvent, Error> {
         let about = regarding.name.as_deref().unwrap_or_default();
+        let about = about.get(..NAME_BYTES_MAX).unwrap_or(about).trim_end_matches(['-', '.']);
+        let api = Api::namespaced(self.client.clone(), regarding.namespace.as_deref().unwrap_or(NAMESPACE));
         let name = format!("{about}.{}", uuid::Uuid::new_v4().simple());
         let event = Event {
             metadata: ObjectMeta { name: Some(name.clone()), ..ObjectMeta::default() },
@@ -101,7 +132,7 @@ impl Recorder {
             reporting_instance: Some(self.instance.clone()),
             ..Event::default()
         };
-        self.api.create(&PostParams::default(), &event).await?;
+        api.create(&PostParams::default(), &event).await?;
         Ok(RecordedEvent { event: name, count: 1 })
     }
 

@@ -82,6 +82,7 @@ async fn serve(config: Config, readiness: Readiness) -> anyhow::Result<()> {
         control,
         election: election.clone(),
         delete_pods_of_dead_nodes: config.delete_pods_of_dead_nodes,
+        restart_pods_of_failed_mounts: config.restart_pods_of_failed_mounts,
         key_stores: key_stores.clone(),
         key_namespace: config.key_namespace.clone(),
         readiness: readiness.clone(),

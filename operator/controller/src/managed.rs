@@ -80,6 +80,10 @@ pub trait Managed:
     ) -> impl Future<Output = Option<String>> + Send {
         async { None }
     }
+    /// Returns the claim that is bound to the object, as `NAMESPACE/NAME`.
+    fn bound_claim(&self, _found: Option<&Self::Observed>) -> Option<String> {
+        None
+    }
     /// The status word, for metrics.
     fn phase(&self) -> &'static str;
 }
@@ -88,6 +92,11 @@ impl Managed for Volume {
     type Observed = ObservedVolume;
     type Status = VolumeStatus;
     const WORD: &'static str = "volume";
+
+    fn bound_claim(&self, found: Option<&ObservedVolume>) -> Option<String> {
+        let recorded = found.and_then(|found| found.by_id.as_ref().or(found.by_name.as_ref())?.last_claim());
+        recorded.map(str::to_owned).or_else(|| self.annotations().get(CLAIM_ANNOTATION).cloned())
+    }
 
     async fn observe<C: ControlPlane>(
         &self,

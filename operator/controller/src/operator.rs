@@ -23,6 +23,7 @@ use crate::backups::Backups;
 use crate::control_plane::ControlPlane;
 use crate::dead_nodes::DeadNodes;
 use crate::election::{Election, ElectionConfig, Lost};
+use crate::failed_mounts::FailedMounts;
 use crate::groups::Groups;
 use crate::grpc::Members;
 use crate::keys::{self, KeyStores};
@@ -65,6 +66,8 @@ pub struct Operator {
     pub election: ElectionConfig,
     /// True if the pods of dead nodes are deleted.
     pub delete_pods_of_dead_nodes: bool,
+    /// True if the pods of failed mounts are restarted.
+    pub restart_pods_of_failed_mounts: bool,
     /// Stores of the wrapping keys.
     pub key_stores: KeyStores,
     /// Namespace of the Secrets of hosts, and of the sealing key.
@@ -212,6 +215,7 @@ async fn lead(
         node_loop,
         snapshot_loop,
         leadership.during(|| release_dead_nodes(operator, leadership, reached)),
+        leadership.during(|| Box::pin(restart_pods(operator, leadership, &volumes, reached))),
         leadership.during(|| keys::run(control, stores, leadership)),
         stores.keep_token(),
         leadership.during(|| {
@@ -242,6 +246,19 @@ async fn release_dead_nodes(operator: &Operator, leadership: &Leadership, reache
     if operator.delete_pods_of_dead_nodes {
         DeadNodes::new(operator.kube.clone(), operator.election.identity.clone(), leadership.clone())
             .run(reached)
+            .await;
+    }
+}
+
+async fn restart_pods(
+    operator: &Operator,
+    leadership: &Leadership,
+    volumes: &Cache<Volume>,
+    reached: &watch::Receiver<bool>,
+) {
+    if operator.restart_pods_of_failed_mounts {
+        FailedMounts::new(operator.kube.clone(), operator.election.identity.clone(), leadership.clone())
+            .run(volumes, reached)
             .await;
     }
 }

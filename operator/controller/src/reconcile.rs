@@ -29,6 +29,8 @@ use crate::waves::Waves;
 const STEPS_MAX: usize = 16;
 /// Every object is reconciled at this interval even without an event, in case one was lost.
 const RESYNC: Duration = Duration::from_secs(300);
+/// Reasons of a volume's events that its claim gets too, because its user has to know.
+const CLAIM_REASONS: [&str; 1] = [basalt_plan::failed_mounts::REASON];
 
 /// Connections and state that all reconciliations share.
 pub struct Context<C> {
@@ -279,6 +281,17 @@ async fn publish<K: Managed, C: ControlPlane>(
         if let Err(error) = context.leadership.within(context.store.publish(&object, &event)).await? {
             // Events are for convenience: an apiserver that does not take one must not stop storage.
             tracing::warn!(kind = K::WORD, name = %object.name_any(), reason = event.reason, %error, "event lost");
+            meters::event_lost();
+        }
+    }
+    for event in plan.events.iter().filter(|event| CLAIM_REASONS.contains(&event.reason.as_str())) {
+        let found = match seen {
+            Seen::Answered { found, .. } => Some(found),
+            Seen::Unreachable { .. } => None,
+        };
+        let Some(claim) = object.bound_claim(found) else { break };
+        if let Err(error) = context.leadership.within(context.store.publish_on_claim(&claim, event)).await? {
+            tracing::warn!(claim, reason = event.reason, %error, "event lost");
             meters::event_lost();
         }
     }

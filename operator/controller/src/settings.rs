@@ -48,6 +48,9 @@ pub struct Settings {
     /// Delete a dead node's pods that use only Basalt volumes, once the node is cut off from them
     #[arg(long, env = "BASALT_DELETE_PODS_OF_DEAD_NODES", num_args = 0..=1, default_missing_value = "true")]
     delete_pods_of_dead_nodes: Option<bool>,
+    /// Delete a pod whose mount has failed, once its volumes are sound, so that its controller replaces it
+    #[arg(long, env = "BASALT_RESTART_PODS_OF_FAILED_MOUNTS", num_args = 0..=1, default_missing_value = "true")]
+    restart_pods_of_failed_mounts: Option<bool>,
     /// Namespace of the Secrets that hold the wrapping keys of encrypted volumes [default: basalt-keys]
     #[arg(long, env = "BASALT_KEY_NAMESPACE")]
     key_namespace: Option<String>,
@@ -110,6 +113,8 @@ pub struct Config {
     pub lease_duration: Duration,
     /// True if the pods of dead nodes are deleted.
     pub delete_pods_of_dead_nodes: bool,
+    /// True if the pods of failed mounts are restarted.
+    pub restart_pods_of_failed_mounts: bool,
     /// Namespace of the Secrets with wrapping keys.
     pub key_namespace: String,
     /// Transit engine for wrapping keys.
@@ -239,6 +244,7 @@ impl Settings {
             lease_name: self.lease_name.unwrap_or_else(|| "basalt-operator".to_owned()),
             lease_duration: Duration::from_secs(lease_seconds),
             delete_pods_of_dead_nodes: self.delete_pods_of_dead_nodes.unwrap_or(false),
+            restart_pods_of_failed_mounts: self.restart_pods_of_failed_mounts.unwrap_or(false),
             key_namespace: self.key_namespace.unwrap_or_else(|| "basalt-keys".to_owned()),
             vault,
             log_format: self.log_format.as_deref().unwrap_or("text").parse()?,
@@ -289,6 +295,7 @@ mod tests {
         let settings = Settings { lease_name: Some("flag".to_owned()), ..plaintext() };
         let config = settings.or_file(&path).unwrap().check().unwrap();
         assert!(!config.delete_pods_of_dead_nodes, "off by default");
+        assert!(!config.restart_pods_of_failed_mounts, "off by default");
         assert_eq!(config.lease_name, "flag");
         assert_eq!(config.lease_namespace, "file");
         assert!(matches!(config.control, Control::Given { members, .. } if members == ["127.0.0.1:7000"]));

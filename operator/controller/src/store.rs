@@ -150,6 +150,15 @@ impl Store {
         Ok(self.recorder.publish(object, event).await?)
     }
 
+    /// Publishes an event about a claim, which is given as `NAMESPACE/NAME`.
+    ///
+    /// # Errors
+    /// [`StoreError`]
+    pub async fn publish_on_claim(&self, claim: &str, event: &plan::Event) -> Result<(), StoreError> {
+        let (namespace, name) = claim.split_once('/').unwrap_or_default();
+        Ok(self.recorder.publish_on_claim(namespace, name, event).await?)
+    }
+
     /// Reads the definition (CRD) of a kind. Without a resource version the apiserver asks etcd, not its
     /// cache (apiserver 0.34, `pkg/storage/cacher/delegator.go`). Its metadata suffices: the
     /// deletionTimestamp and the condition `Terminating` are one write (apiextensions-apiserver 0.34,

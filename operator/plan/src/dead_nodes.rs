@@ -3,17 +3,22 @@
 //!
 //! The node is cut off by deleting its VolumeAttachments. Editing the `Volume` would not last: while a
 //! VolumeAttachment stands, the attacher publishes again (`ReconcileVA` in external-attacher,
-//! `pkg/controller/csi_handler.go`). Kubernetes notices the deletion within a minute, and attaches the volume
-//! elsewhere (`VolumesAreAttached` in kubernetes 1.34, `pkg/volume/csi/csi_attacher.go`).
+//! `pkg/controller/csi_handler.go`). Kubernetes would notice the deletion only within a minute. It attaches a
+//! volume elsewhere at once if the pod is gone and the Node's `status.volumesInUse` lacks the volume
+//! (kubernetes 1.34, `pkg/controller/volume/attachdetach/reconciler/reconciler.go`). So the volume is taken
+//! from that list, once the node is cut off. A kubelet that returns writes the list anew.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use basalt_crds::Volume;
+use basalt_crds::{GROUP, Volume};
 use k8s_openapi::api::core::v1::{self as core, Node, NodeCondition, Pod, Toleration};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 /// Time for which a node must be unreachable to count as dead, on top of Kubernetes' own grace period.
-const GRACE: SignedDuration = SignedDuration::from_secs(30);
+const GRACE: SignedDuration = SignedDuration::from_secs(15);
+/// Time for which a node that has returned still counts as a victim of the same outage. Kubelets come back
+/// one by one, and the last ones must not be taken for dead.
+const RETURN_TIME: SignedDuration = SignedDuration::from_secs(60);
 /// Taint of a node whose kubelet is silent.
 const UNREACHABLE_TAINT: &str = "node.kubernetes.io/unreachable";
 
@@ -27,6 +32,8 @@ pub struct Observed {
     pub pods: Vec<Pod>,
     /// The Basalt volumes of their claims. Claims of other drivers are absent.
     pub volumes: BTreeMap<ClaimName, Volume>,
+    /// True if the machine's daemon is connected to the control plane. Only its kubelet is silent then.
+    pub is_running: bool,
 }
 
 /// Next step for one pod that is to leave a dead node.
@@ -44,22 +51,43 @@ pub enum Step {
     Delete,
 }
 
-/// Returns the condition `Ready` of a node whose kubelet is silent. A kubelet that reports `False` can stop
-/// its pods itself.
-fn silence(node: &Node) -> Option<&NodeCondition> {
-    let conditions = node.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status == "Unknown")
+fn ready(node: &Node) -> Option<&NodeCondition> {
+    node.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == "Ready")
 }
 
-/// Returns the dead nodes. Returns none if most nodes are silent: then the apiserver's network is the likely
-/// fault.
+/// Returns true if a node's kubelet is silent. A kubelet that reports `False` can stop its pods itself.
+fn is_silent(node: &Node) -> bool {
+    ready(node).is_some_and(|condition| condition.status == "Unknown")
+}
+
+fn changed_at(node: &Node) -> Option<Timestamp> {
+    Some(ready(node)?.last_transition_time.as_ref()?.0)
+}
+
+/// Returns the dead nodes. Returns none while most nodes are silent or have just returned: then the
+/// apiserver's network is the likely fault.
 #[must_use]
 pub fn dead(nodes: &[Node], now: Timestamp) -> Vec<&Node> {
-    if nodes.iter().filter_map(silence).count() * 2 > nodes.len() {
-        return Vec::new();
-    }
-    let since = |node| Some(silence(node)?.last_transition_time.as_ref()?.0);
-    nodes.iter().filter(|node| since(node).is_some_and(|since| now.duration_since(since) >= GRACE)).collect()
+    let (silent, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| is_silent(node));
+    let changes = others.into_iter().filter_map(changed_at);
+    let returns: Vec<_> = changes.filter(|at| now.duration_since(*at) < RETURN_TIME).collect();
+    let is_dead = |since: Timestamp| {
+        let victims = silent.len() + returns.iter().filter(|at| **at > since).count();
+        now.duration_since(since) >= GRACE && victims * 2 <= nodes.len()
+    };
+    silent.iter().copied().filter(|node| changed_at(node).is_some_and(is_dead)).collect()
+}
+
+/// Returns the entries of a Node's `status.volumesInUse` that stay when these pods are deleted; `None` if all
+/// do. An entry is named as in `GetUniqueVolumeName` of kubernetes 1.34, `pkg/volume/util/util.go`.
+#[must_use]
+pub fn still_in_use(node: &Node, observed: &Observed, deleted: &[&Pod]) -> Option<Vec<String>> {
+    let volumes = deleted.iter().copied().flat_map(claims).filter_map(|claim| observed.volumes.get(&claim));
+    let names = volumes.filter_map(|volume| volume.metadata.name.as_ref());
+    let released: BTreeSet<_> = names.map(|name| format!("kubernetes.io/csi/{GROUP}^{name}")).collect();
+    let listed = node.status.as_ref()?.volumes_in_use.as_ref()?;
+    let kept: Vec<_> = listed.iter().filter(|entry| !released.contains(*entry)).cloned().collect();
+    (kept.len() < listed.len()).then_some(kept)
 }
 
 /// Returns the claims of a pod.
@@ -70,8 +98,10 @@ pub fn claims(pod: &Pod) -> impl Iterator<Item = ClaimName> {
 /// Plans the next step for each pod that is to leave the dead node `node`.
 #[must_use]
 pub fn plan<'a>(node: &str, observed: &'a Observed) -> Vec<(&'a Pod, Step)> {
+    // The pods of a machine that runs may work well. They leave only once Kubernetes or a person evicts them.
+    let must_leave = |pod: &Pod| !observed.is_running || pod.metadata.deletion_timestamp.is_some();
     let (mut leaving, mut staying): (Vec<_>, Vec<_>) =
-        observed.pods.iter().partition(|pod| can_move(pod, observed));
+        observed.pods.iter().partition(|pod| must_leave(pod) && can_move(pod, observed));
     // A pod that stays keeps its volumes, and with them every pod that shares one.
     while !staying.is_empty() {
         let kept: BTreeSet<_> = staying.into_iter().flat_map(claims).collect();
@@ -98,7 +128,7 @@ pub fn plan<'a>(node: &str, observed: &'a Observed) -> Vec<(&'a Pod, Step)> {
 }
 
 /// Returns the pod's own grace period, but never 0: with that the apiserver removes a pod at once.
-fn grace_seconds(pod: &Pod) -> u32 {
+pub(crate) fn grace_seconds(pod: &Pod) -> u32 {
     let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
     u32::try_from(own.unwrap_or(1).max(1)).unwrap_or(u32::MAX)
 }
@@ -110,13 +140,17 @@ fn can_move(pod: &Pod, observed: &Observed) -> bool {
         let mut conditions = volume.status.iter().flat_map(|status| &status.conditions);
         conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
     };
-    pod.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true))
+    has_controller(pod)
         && !pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten()).any(stays_for_ever)
         && claims(pod).next().is_some()
         && volumes(pod).all(|volume| match claim(pod, volume) {
             Some(claim) => observed.volumes.get(&claim).is_some_and(is_served),
             None => ends_with_pod(volume),
         })
+}
+
+pub(crate) fn has_controller(pod: &Pod) -> bool {
+    pod.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true))
 }
 
 /// Returns true if a toleration keeps its pod on an unreachable node without a limit, as those of DaemonSets
@@ -170,6 +204,10 @@ mod tests {
     }
 
     fn steps(pods: &[Value]) -> Vec<Step> {
+        plan("dead", &observed(pods)).into_iter().map(|(_, step)| step).collect()
+    }
+
+    fn observed(pods: &[Value]) -> Observed {
         let volumes = [
             ("free", "other", 2, "True"),
             ("p-draining", "dead", 2, "True"),
@@ -182,11 +220,45 @@ mod tests {
                 "attachments": [{"node": node, "hostNqn": "", "state": "Detaching"}],
                 "conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": EPOCH}],
             });
-            let volume = json!({"metadata": {"generation": 2}, "spec": {"size": 1}, "status": status});
+            let volume =
+                json!({"metadata": {"name": claim, "generation": 2}, "spec": {"size": 1}, "status": status});
             ((String::new(), claim.to_owned()), from_value(volume).unwrap())
         });
-        let observed = Observed { pods: from_value(pods.into()).unwrap(), volumes: volumes.into() };
-        plan("dead", &observed).into_iter().map(|(_, step)| step).collect()
+        Observed { pods: from_value(pods.into()).unwrap(), volumes: volumes.into(), is_running: false }
+    }
+
+    #[test]
+    fn a_machine_that_runs_loses_only_the_pods_that_were_evicted() {
+        let mut running = pod(&["stale"]);
+        running["metadata"]["deletionTimestamp"] = Value::Null;
+        let observed = Observed { is_running: true, ..observed(&[running, pod(&["stale"]), pod(&["free"])]) };
+        assert_eq!(plan("dead", &observed), [(&observed.pods[2], Step::Delete)]);
+    }
+
+    #[test]
+    fn only_the_volumes_of_deleted_pods_leave_the_nodes_list() {
+        let listed = ["basalt.storage^free", "basalt.storage^stale", "example.com^free"]
+            .map(|name| format!("kubernetes.io/csi/{name}"));
+        let node = from_value(json!({"status": {"volumesInUse": listed}})).unwrap();
+        let observed = observed(&[pod(&["free"]), pod(&["stale"])]);
+        assert_eq!(still_in_use(&node, &observed, &[&observed.pods[0]]), Some(listed[1..].to_vec()));
+        assert_eq!(still_in_use(&node, &observed, &[]), None);
+    }
+
+    #[test]
+    fn the_last_nodes_to_return_from_an_outage_are_not_dead() {
+        let at = |seconds| Timestamp::UNIX_EPOCH + SignedDuration::from_secs(seconds);
+        let count = |others_ready_at: i64, now: i64| {
+            let nodes = [("Unknown", 100), ("True", others_ready_at), ("True", others_ready_at)];
+            let nodes = nodes.map(|(status, since)| {
+                let ready =
+                    json!({"type": "Ready", "status": status, "lastTransitionTime": at(since).to_string()});
+                from_value(json!({"status": {"conditions": [ready]}})).unwrap()
+            });
+            dead(&nodes, at(now)).len()
+        };
+        assert_eq!([count(600, 601), count(600, 659), count(600, 660)], [0, 0, 1]);
+        assert_eq!(count(99, 115), 1, "the others were ready before");
     }
 
     #[test]

@@ -24,6 +24,7 @@ pub mod drains;
 mod drift;
 mod drivers;
 mod events;
+pub mod failed_mounts;
 pub mod group;
 mod immutable;
 mod inheritance;

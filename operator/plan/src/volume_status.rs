@@ -21,7 +21,7 @@ use crate::{Event, integrity, integrity_status, iscsi, proofs, rdma, replicas, r
 const IN_EFFECT: [Reason; 2] = [Reason::HostsShareIdentifier, Reason::OutOfSpace];
 
 /// The condition that is present, and `False`, while a full pool refuses writes.
-const ROOM: &str = "PoolsHaveRoom";
+pub(crate) const ROOM: &str = "PoolsHaveRoom";
 pub(crate) const ATTACHMENTS: &str = "AttachmentsSynced";
 const ACCESS: &str = "AccessRestricted";
 /// The condition that is present, and `True`, while the host that was refused last is not allowed.
@@ -158,6 +158,9 @@ pub(crate) fn live(
     }
     let own = [draft.status.volume_id.as_deref(), object.spec.volume_id.as_deref()];
     note_earlier_data(&mut draft.conditions, pass.seen, own);
+    if let Some(reason) = crate::failed_mounts::reason(object) {
+        draft.set(crate::failed_mounts::CONDITION, Status::False, &reason);
+    }
     let status = draft.finish_with(attachments);
     VolumeStatus { settled: is_settled(&status) && !object.is_shared(), ..status }
 }

@@ -51,6 +51,7 @@ fn check(entry: &Finding) -> &'static str {
     match &*entry.reason {
         "Full" | "NearFull" | "NoPoolFits" | "OutOfSpace" => "room",
         "ZoneShared" => "zones",
+        "MountFailed" => "health",
         "ListenFailed" | "Incomplete" => "ports",
         "DrainBlocked" | "KeyStuck" | "ReplacementBlocked" => "work",
         "NoRecord" | "OperatorDown" | "ScrubOverdue" | "ShareDown" | "ShareImpaired" | "VolumeGone" => {

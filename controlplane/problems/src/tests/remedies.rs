@@ -81,6 +81,12 @@ fn following_its_remedy_clears_each_problem() {
 }
 
 #[test]
+fn a_failed_mount_of_a_healthy_volume_is_critical() {
+    let status = unmet("MountsWork", "MountFailed");
+    World::new().with("Volume", "db", &json!({}), &status).has(&["critical volume db: MountFailed"]);
+}
+
+#[test]
 fn a_member_is_missing_until_it_answers() {
     let reasons = |active| {
         let member = MemberInfo {

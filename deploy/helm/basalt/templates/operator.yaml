@@ -62,6 +62,9 @@ spec:
             {{- if .Values.deletePodsOfDeadNodes }}
             - --delete-pods-of-dead-nodes
             {{- end }}
+            {{- if .Values.restartPodsOfFailedMounts }}
+            - --restart-pods-of-failed-mounts
+            {{- end }}
             - --key-namespace={{ .Release.Namespace }}
             {{- if $vault.address }}
             - {{ print "--vault-address=" $vault.address | quote }}

@@ -9,6 +9,7 @@ mod drains;
 mod events;
 mod floor;
 mod quiesce;
+mod recovery;
 mod schedules;
 
 use std::io::Write as _;

@@ -109,6 +109,7 @@ const TESTS: &[Test] = &[
     ("nightly_node_service_on_a_faulty_wire_encrypts_on_new_linux", node::wire::new_linux_encrypts),
     ("node_service_survives_crashes", node::crashes),
     ("node_service_keeps_file_systems", node::file_systems),
+    ("node_service_reports_and_renews_failed_mounts", node::mounts_anew),
     ("node_service_syncs_and_freezes", node::quiesces),
     ("node_service_trims_on_request", node::trims_on_request),
     ("nightly_node_service_trims_xfs", node::trims_xfs),

@@ -148,7 +148,7 @@ fn options_give_their_objects_and_texts_stay_texts() {
 }
 
 #[test]
-fn the_production_values_give_three_members_and_monitoring() {
+fn the_production_values_give_three_members_monitoring_and_recovery() {
     let objects = render(&["--values", &format!("{CHART}/values-production.yaml")]);
     let spec = storage_cluster(&objects).spec;
     assert_eq!((spec.member_count, spec.volume_defaults.replicas), (3, None));
@@ -156,6 +156,17 @@ fn the_production_values_give_three_members_and_monitoring() {
     find(&objects, "ServiceMonitor", "basalt");
     find(&objects, "PrometheusRule", "basalt");
     find(&objects, "ConfigMap", "basalt-dashboards");
+    let operator = find(&objects, "Deployment", "basalt-operator").to_string();
+    assert!(
+        operator.contains("--delete-pods-of-dead-nodes")
+            && operator.contains("--restart-pods-of-failed-mounts")
+    );
+    let restarts = permissions(&render(&["--set=restartPodsOfFailedMounts=true"]));
+    let more = String::from_iter(permissions(&objects).difference(&restarts).cloned());
+    assert!(
+        more.lines().count() == 2 && more.contains("nodes/status") && more.contains("volumeattachments"),
+        "{more}"
+    );
 }
 
 #[test]

@@ -9,6 +9,7 @@ const PERMISSIONS: &str = "
 ---
 {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: dead-nodes}, rules: [
   {apiGroups: [''], resources: [nodes], verbs: [list]},
+  {apiGroups: [''], resources: [nodes/status], verbs: [patch]},
   {apiGroups: [''], resources: [pods], verbs: [list, delete]},
   {apiGroups: [''], resources: [persistentvolumeclaims, persistentvolumes], verbs: [get]},
   {apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [list, delete]}]}
@@ -18,14 +19,14 @@ const PERMISSIONS: &str = "
   subjects: [{kind: ServiceAccount, name: basalt-operator, namespace: kube-system}]}
 ---
 {apiVersion: v1, kind: ServiceAccount, metadata: {name: default}}";
-const CLAIM: &str = "
+pub(super) const CLAIM: &str = "
 ---
 {apiVersion: v1, kind: PersistentVolume, metadata: {name: pv-NAME},
   spec: {accessModes: [ReadOnlyMany], capacity: {storage: 1Gi}, csi: {driver: DRIVER, volumeHandle: data}}}
 ---
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: NAME},
   spec: {accessModes: [ReadOnlyMany], resources: {requests: {storage: 1Gi}}, volumeName: pv-NAME}}";
-const POD: &str = "
+pub(super) const POD: &str = "
 ---
 {apiVersion: v1, kind: Pod,
   metadata: {name: NAME, ownerReferences: [{apiVersion: apps/v1, kind: StatefulSet, name: s, uid: u, controller: true}]},

@@ -59,6 +59,28 @@ fn a_node_is_listed_until_its_target_confirms_the_detach() {
 }
 
 #[test]
+fn a_failed_mount_is_a_condition_until_its_node_withdraws_the_report() {
+    let mut world = attached();
+    let mut has_failed = |node: &str, report: Option<&str>| {
+        let annotations =
+            report.map(|report| [(basalt_crds::mounts::annotation(node), report.to_owned())].into());
+        world.volumes.get_mut("v").unwrap().metadata.annotations = annotations;
+        world.come_to_rest();
+        let found = volume(&world).conditions.iter().find(|it| it.type_ == "MountsWork");
+        assert_eq!(volume(&world).settled, found.is_none());
+        found.is_some_and(|it| it.status == "False" && it.message.contains("node a get I/O errors"))
+    };
+    let report = Some(r#"{"cause": "DeviceLost", "pods": []}"#);
+    assert_eq!(
+        [has_failed("b", report), has_failed("a", report), has_failed("a", None)],
+        [false, true, false]
+    );
+    let told: Vec<_> =
+        world.events["v"].iter().filter(|it| it.reason == "MountFailed").map(|it| it.kind).collect();
+    assert_eq!(told, [basalt_plan::EventKind::Warning]);
+}
+
+#[test]
 fn an_old_copy_of_the_object_lets_no_detached_node_in() {
     let mut world = attached();
     let old = world.volumes["v"].clone();

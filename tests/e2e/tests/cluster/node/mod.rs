@@ -2,6 +2,7 @@
 //! guests.
 
 mod claim;
+mod failures;
 mod file_systems;
 pub(super) mod iscsi;
 mod logins;
@@ -52,6 +53,10 @@ pub(super) fn file_systems(cluster: &Cluster) {
             file_systems::a_copy_mounts_beside_its_source(MachineClaim::new(machine, "fuse", form));
         }
     });
+}
+
+pub(super) fn mounts_anew(cluster: &Cluster) {
+    Machine::local(cluster, failures::a_stopped_file_system_is_mounted_anew);
 }
 
 pub(super) fn quiesces(cluster: &Cluster) {

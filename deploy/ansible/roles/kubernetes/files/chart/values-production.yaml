@@ -5,6 +5,10 @@
 
 memberCount: 3
 
+# Pods recover without a person. Both let the operator delete pods in all namespaces.
+deletePodsOfDeadNodes: true
+restartPodsOfFailedMounts: true
+
 # The first two need the CRDs of the Prometheus operator.
 monitoring:
   serviceMonitor: true

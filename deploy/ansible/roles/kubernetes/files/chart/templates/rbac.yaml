@@ -46,10 +46,16 @@ automountServiceAccountToken: false
   - {apiGroups: [basalt.storage], resources: [groupsnapshots], verbs: [list, patch]}
   - {apiGroups: [basalt.storage], resources: [groupsnapshots/status], verbs: [patch]}
   - {apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], resourceNames: [groupsnapshots.basalt.storage], verbs: [get]}
-  {{- if .Values.deletePodsOfDeadNodes }}
+  # Events on claims are in the namespaces of those.
+  - {apiGroups: [events.k8s.io], resources: [events], verbs: [create]}
+  {{- if or .Values.deletePodsOfDeadNodes .Values.restartPodsOfFailedMounts }}
   - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [get]}
+  {{- end }}
+  {{- if .Values.deletePodsOfDeadNodes }}
   - {apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [list, delete]}
+  # The patches release the volumes of a dead node; dead-node-policy.yaml allows no other.
+  - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
   {{- end }}
 
 {{ include "basalt.role" (list . "basalt-operator" "basalt-operator" "default") }}
