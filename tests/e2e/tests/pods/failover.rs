@@ -3,6 +3,8 @@
 use anyhow::{Result, ensure};
 use basalt_e2e::pods::{OUT_OF_SERVICE, Pods, TESTS, TestClaim, Writer, wait_until};
 
+use crate::recovery;
+
 pub(super) const WORKERS: [&str; 2] = ["node-2", "node-3"];
 
 pub(super) fn deleted_and_cordoned(pods: &Pods) -> Result<()> {
@@ -38,9 +40,7 @@ pub(super) fn tainted(pods: &Pods) -> Result<()> {
 }
 
 pub(super) fn released_by_the_operator(pods: &Pods) -> Result<()> {
-    let allow =
-        |on: bool| pods.xtask(&["up", "--pods", "--detach", &format!("--set=deletePodsOfDeadNodes={on}")]);
-    allow(true)?;
+    recovery::switch(pods, true)?;
     let writer = Writer::start(pods, &TestClaim::new("released"), &WORKERS)?;
     writer.verify()?;
     writer.stop()?;
@@ -60,11 +60,12 @@ pub(super) fn released_by_the_operator(pods: &Pods) -> Result<()> {
     let node = runs_beside("")?;
     pods.nodes().kill(&node)?;
     runs_beside(&node)?;
+    recovery::moved_in_time(pods, &writer.pod(), &node)?;
     pods.kubectl(&["rollout", "undo", "statefulset/released"])?;
     writer.next_record(&WORKERS)?;
     pods.nodes().boot(&node)?;
     readmit(pods, &writer, &node)?;
-    allow(false)
+    recovery::switch(pods, false)
 }
 
 /// The node with the volume, the operator and the CSI controller dies. The pod waits, and sees no error.

@@ -15,6 +15,7 @@ mod limits;
 mod machines;
 mod moving;
 mod plugin;
+mod recovery;
 mod replicas;
 mod schedules;
 mod screens;
@@ -72,6 +73,9 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("nightly_the_taint_alone_releases_a_dead_node", |pods| leaves_nothing(pods, failover::tainted)),
     ("nightly_the_operator_releases_a_dead_node", |pods| {
         leaves_nothing(pods, failover::released_by_the_operator)
+    }),
+    ("nightly_a_pod_with_a_read_only_mount_is_restarted", |pods| {
+        leaves_nothing(pods, recovery::a_read_only_mount)
     }),
     ("nightly_a_pod_waits_for_its_storage_node", |pods| leaves_nothing(pods, failover::storage_node_killed)),
     ("nightly_three_replicas_outlive_nodes_and_an_upgrade", |pods| {
