@@ -10,7 +10,7 @@ use crate::manual::{self, Advice};
 use crate::words::{joined, printable};
 
 /// Reasons with which I/O waits, fails or may return wrong data, or with which no request is carried out.
-const CRITICAL: [&str; 15] = [
+const CRITICAL: [&str; 16] = [
     "BelowMinInSync",
     "BlocksLost",
     "CacheLost",
@@ -18,6 +18,7 @@ const CRITICAL: [&str; 15] = [
     "Full",
     "HostCutOff",
     "KeyUnavailable",
+    "MountFailed",
     "NoRecord",
     "NotRestored",
     "OperatorDown",
