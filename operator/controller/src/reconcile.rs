@@ -30,7 +30,7 @@ const STEPS_MAX: usize = 16;
 /// Every object is reconciled at this interval even without an event, in case one was lost.
 const RESYNC: Duration = Duration::from_secs(300);
 /// Reasons of a volume's events that its claim gets too, because its user has to know.
-const CLAIM_REASONS: [&str; 1] = [basalt_plan::failed_mounts::REASON];
+const CLAIM_REASONS: [&str; 3] = [basalt_plan::failed_mounts::REASON, "OutOfSpace", "BelowMinInSync"];
 
 /// Connections and state that all reconciliations share.
 pub struct Context<C> {
