@@ -21,6 +21,9 @@ pub use crate::storage_node_status::{
     BlankDisk, DiskState, DiskStatus, NodePhase, PoolState, PoolStatus, StorageNodeStatus,
 };
 
+/// Most pools of a StorageNode.
+pub const POOLS_MAX: usize = 64;
+
 /// A machine that runs one `basaltd`, the disks it may use, and where its volumes are served.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
@@ -112,7 +115,7 @@ pub struct StorageNodeSpec {
 
     /// Pools of disks that hold volumes. A disk belongs to one pool.
     #[serde(default)]
-    #[schemars(length(max = 8))]
+    #[schemars(length(max = POOLS_MAX))]
     #[x_kube(
         merge_strategy = ListMerge::Map(vec!["name".into()]),
         validation = Rule::new("self.all(p, p.disks.all(d, self.exists_one(q, d in q.disks)))").message(
@@ -402,12 +405,14 @@ impl AllocationUnit {
         }
     }
 
-    /// Rule for the field: one of all spellings, with quotes or without.
+    /// Rule for the field: one of all spellings, with quotes or without. Numbers have a list of their own,
+    /// because the apiserver's estimate for `string(self)` in each pool exceeds its budget.
     fn rule() -> Rule {
         let all: Vec<String> =
             Self::SPELLINGS.iter().flat_map(|(_, names)| *names).map(|name| format!("'{name}'")).collect();
+        let numbers = Self::SPELLINGS.map(|(unit, _)| unit.bytes().to_string()).join(", ");
         let message = "'spec.pools[].allocationUnit cannot be ' + string(self) + ': write 64Ki, 128Ki, 256Ki, 512Ki or 1Mi'";
-        Rule::new(format!("string(self) in [{}]", all.join(", ")))
+        Rule::new(format!("self in [{}] || self in [{numbers}]", all.join(", ")))
             .message(Message::Expression(message.to_owned()))
     }
 

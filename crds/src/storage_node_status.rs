@@ -53,7 +53,7 @@ pub struct StorageNodeStatus {
     pub volumes: Option<i64>,
     /// The pools of the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 32))]
+    #[schemars(length(max = crate::storage_node::POOLS_MAX))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["name".into()]))]
     pub pools: Vec<PoolStatus>,
     /// The disks of the node.

@@ -324,6 +324,7 @@ impl Body {
                 FeatureLevel::DEFAULT_REPLICAS
             }
             Body::RenameNode { .. } => FeatureLevel::RENAME,
+            Body::PutNode { spec, .. } => spec.level(),
             _ => old_levels::FIRST,
         }
     }

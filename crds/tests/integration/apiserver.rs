@@ -79,6 +79,7 @@ fn definitions_examples_and_refusals() {
     changes_before_the_volume_exists(&fixture);
     changes_of_a_volume(&fixture);
     changes_of_pools(&fixture);
+    many_pools(&fixture);
     for example in ["node", "vm-disk"] {
         accepted(&fixture, &read(&format!("examples/transports/{example}.yaml")));
     }
@@ -256,4 +257,21 @@ fn changes_of_pools(fixture: &Fixture) {
     refused(fixture, &with("layout: Striped"), &["spec.pools[].layout is immutable"]);
     refused(fixture, &with("allocationUnit: 64Ki"), &["spec.pools[].allocationUnit is immutable"]);
     accepted(fixture, &with("allocationUnit: 1024Ki"));
+}
+
+/// The rules that compare all pools with each other stay within the apiserver's budget of costs.
+fn many_pools(fixture: &Fixture) {
+    let list = |count, entry: &dyn Fn(usize) -> String| Vec::from_iter((0..count).map(entry)).join(", ");
+    let node = |count, layout: &str| {
+        let disks = |pool| list(8, &|disk| format!("/dev/disk/by-id/nvme-eui.{pool:08x}{disk:08x}"));
+        let pools =
+            list(count, &|pool| format!("{{name: p{pool}, layout: {layout}, disks: [{}]}}", disks(pool)));
+        let node = NODE.replace("{name: fast, disks: [/dev/disk/by-id/nvme-a]}", &pools);
+        node.replace("name: extra", "name: large").replace("SPEC", "")
+    };
+    accepted(fixture, &node(64, "Striped"));
+    let made = list(64, &|pool| format!(r#"{{"name": "p{pool}", "state": "Online", "capacity": "1Ti"}}"#));
+    set_status(fixture, "bsn/large", &format!(r#"{{"pools": [{made}]}}"#));
+    refused(fixture, &node(64, "Concatenated"), &["spec.pools[].layout is immutable"]);
+    refused(fixture, &node(65, "Striped"), &["spec.pools", "at most 64"]);
 }

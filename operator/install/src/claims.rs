@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use basalt_crds::nodes::DiskRule;
-use basalt_crds::storage_node::PoolState;
+use basalt_crds::storage_node::{POOLS_MAX, PoolState};
 use basalt_crds::{Size, StorageNode};
 use glob::Pattern;
 use k8s_openapi::jiff::SignedDuration;
@@ -20,8 +20,9 @@ use crate::{ControlView, Holder, Machine, NodeAction, Observed};
 /// Time for which a disk must be a candidate. It is longer than the daemon's interval between scans, so the
 /// disk was scanned after another driver's volume had left the node.
 const SETTLE: SignedDuration = SignedDuration::from_secs(90);
-/// Most pools of a StorageNode, as in its schema.
-const POOLS_MAX: usize = 8;
+/// Most pools in a StorageNode of release 0.3.0, and the feature level that rules a return to it out.
+const POOLS_MAX_OF_0_3: usize = 8;
+const MORE_POOLS_LEVEL: u32 = 21;
 const SIZE_MIN_DEFAULT: u64 = 1 << 30;
 
 /// Disk that its daemon has found blank, local and unused.
@@ -129,7 +130,7 @@ pub(crate) fn plan(observed: &Observed, control: &ControlView, changes: &mut Cha
                 };
                 let disks: Vec<_> =
                     offered.filter(|disk| selector.selects(disk) && !is_named(disk)).collect();
-                claim(observed, rule, (object, machine), &disks, changes)
+                claim(observed, control, rule, (object, machine), &disks, changes)
             }
         };
         changes
@@ -141,6 +142,7 @@ pub(crate) fn plan(observed: &Observed, control: &ControlView, changes: &mut Cha
 /// Claims the first of `disks` that has settled. Fails with the reason why none may be claimed.
 fn claim(
     observed: &Observed,
+    control: &ControlView,
     rule: &DiskRule,
     (object, machine): (&StorageNode, &Machine),
     disks: &[&Candidate],
@@ -168,8 +170,12 @@ fn claim(
         settled.retain(|disk| volume.path.as_ref().is_none_or(|path| !disk.paths.contains(path)));
     }
     let Some(disk) = settled.first() else { return Ok(()) };
-    if object.spec.pools.len() >= POOLS_MAX {
+    let count = object.spec.pools.len();
+    if count >= POOLS_MAX {
         return Err(format!("it has {POOLS_MAX} pools already; add the other disks to them in spec.pools"));
+    }
+    if count >= POOLS_MAX_OF_0_3 && control.level < MORE_POOLS_LEVEL {
+        return Err(format!("it has {count} pools, and gets more at feature level {MORE_POOLS_LEVEL}"));
     }
     // A pool that is not in service may wait for this very disk, under a name that is no path.
     let reported = object.status.iter().flat_map(|status| &status.pools);

@@ -13,7 +13,7 @@ use crate::{ControlView, Machine, NodeAction, Observed};
 const NEW_FOR: SignedDuration = SignedDuration::from_hours(1);
 const CORES_PER_REACTOR: u32 = 4;
 const REACTORS_PER_DISK: u32 = 2;
-/// Most reactors that a node gets unasked: one for each pool that it can have.
+/// Most reactors that a node gets unasked. Further pools share them.
 const REACTORS_MAX: u32 = 8;
 /// Annotation in which `kubectl apply` keeps the manifest.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";

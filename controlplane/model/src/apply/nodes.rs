@@ -1,7 +1,7 @@
 //! Commands about nodes.
 
 use super::Applier;
-use crate::command::{Receipt, ReportNode};
+use crate::command::{FeatureLevel, Receipt, ReportNode};
 use crate::data::merge::Evidence;
 use crate::data::{VolumeHealth, VolumeObserved};
 use crate::desired::addresses;
@@ -13,8 +13,6 @@ use crate::state::{Change, State};
 use basalt_desired::{Cores, SpaceReport, Transport};
 use std::collections::BTreeSet;
 
-/// Maximum number of pools of a node.
-const POOLS_MAX: usize = 32;
 /// Maximum number of disks of a pool.
 const DISKS_MAX: usize = 64;
 /// Maximum number of listeners of a node.
@@ -31,7 +29,7 @@ impl Applier<'_> {
         uid: Option<&ObjectUid>,
         spec: &NodeSpec,
     ) -> Result<Receipt, Refusal> {
-        check_spec(spec)?;
+        check_spec(spec, self.state.level)?;
         spec.check_caches()?;
         let Some(node) = self.state.nodes.get(name) else {
             return self.create_node(name, uid, spec);
@@ -333,7 +331,7 @@ pub(super) fn check_immutable(node: &Node, spec: &NodeSpec) -> Result<(), Refusa
     Ok(())
 }
 
-fn check_spec(spec: &NodeSpec) -> Result<(), Refusal> {
+fn check_spec(spec: &NodeSpec, level: FeatureLevel) -> Result<(), Refusal> {
     let out_of_range = |field, rule| Err(Refusal::OutOfRange { field, rule });
     if spec.listeners.is_empty() {
         return out_of_range(Field::Listeners, Rule::AtLeastOne);
@@ -344,7 +342,7 @@ fn check_spec(spec: &NodeSpec) -> Result<(), Refusal> {
     if spec.listeners.len() > LISTENERS_MAX {
         return out_of_range(Field::Listeners, Rule::NotTooMany);
     }
-    if spec.pools.len() > POOLS_MAX {
+    if spec.pools.len() > NodeSpec::POOLS_MAX || spec.level() > level {
         return out_of_range(Field::Pools, Rule::NotTooMany);
     }
     let mut disks = BTreeSet::new();

@@ -3,6 +3,7 @@
 //! A release adds one row, which all its features share. A test holds `docs/reference/feature-levels.md` to
 //! the table. Levels below the first row occur only in stored logs, which `old_levels.rs` replays.
 
+use crate::nodes::NodeSpec;
 use crate::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -47,6 +48,7 @@ levels! {
         PROTECTED_PODS: "CHAP and the kernel's TLS for attached nodes",
         POOL_OWNERS: "a pool opens only on its own node",
         RENAME: "`rename-node`",
+        MORE_POOLS: "more than 32 pools on a node",
         MORE_SNAPSHOTS: "more than 65,536 snapshots",
     }
 }
@@ -75,6 +77,17 @@ impl FeatureLevel {
     /// Refuses a feature of a higher level, which a member may not understand.
     pub(crate) fn allows(self, needed: FeatureLevel) -> Result<(), Refusal> {
         if self >= needed { Ok(()) } else { Err(Refusal::FeatureLevel { needed, level: self }) }
+    }
+}
+
+impl NodeSpec {
+    /// Maximum number of pools below [`FeatureLevel::MORE_POOLS`].
+    const POOLS_MAX_AT_LEVEL_20: usize = 32;
+
+    /// Returns the lowest feature level that accepts this specification.
+    pub(crate) fn level(&self) -> FeatureLevel {
+        let is_large = self.pools.len() > Self::POOLS_MAX_AT_LEVEL_20;
+        if is_large { FeatureLevel::MORE_POOLS } else { crate::old_levels::FIRST }
     }
 }
 

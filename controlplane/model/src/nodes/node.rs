@@ -158,6 +158,9 @@ pub struct NodeSpec {
 }
 
 impl NodeSpec {
+    /// Maximum number of pools of a node.
+    pub const POOLS_MAX: usize = 64;
+
     /// Returns true if a listener has this transport.
     pub fn listens_by(&self, transport: Transport) -> bool {
         self.listeners.iter().any(|listener| listener.transport == transport)

@@ -20,6 +20,7 @@ mod levels;
 mod limits;
 mod links;
 mod logins;
+mod many_pools;
 mod newer_disks;
 mod outage;
 mod ownership;

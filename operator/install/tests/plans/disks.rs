@@ -139,7 +139,7 @@ fn a_claim_that_the_daemon_refuses_is_withdrawn_even_after_the_rule_is_turned_of
 }
 
 #[test]
-fn pools_of_people_come_first_and_a_node_has_eight() {
+fn pools_of_people_come_first_and_a_node_has_64_once_it_cannot_be_rolled_back() {
     let mut world = with_rule(json!({}));
     world.observed.storage_nodes[0].spec.pools.push(parse(json!({"name": "own", "disks": ["/dev/sda"]})));
     assert_eq!(claimed(&mut world), "own");
@@ -150,10 +150,14 @@ fn pools_of_people_come_first_and_a_node_has_eight() {
         .group
         .machines
         .disks
-        .insert("a".to_owned(), (0..9).map(|number| disk(&format!("vd{number}"), "", 9)).collect());
+        .insert("a".to_owned(), (0..70).map(|number| disk(&format!("vd{number}"), "", 9)).collect());
     world.wait(2);
     assert_eq!(claimed(&mut world).split(' ').count(), 8);
-    assert!(world.message().contains("it has 8 pools already"));
+    assert!(world.message().contains("it has 8 pools, and gets more at feature level 21"));
+    world.level = 21;
+    (0..12).for_each(|_| world.wait(0));
+    assert_eq!(claimed(&mut world).split(' ').count(), 64);
+    assert!(world.message().contains("it has 64 pools already"));
 }
 
 #[test]

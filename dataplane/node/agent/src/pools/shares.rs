@@ -8,6 +8,8 @@ use crate::config::AgentConfig;
 
 /// Bytes of data whose checksums take one byte of memory, rounded down to leave room for the index.
 const DATA_PER_MEMORY: u64 = 500;
+/// Number of pools that get the least memory in full whatever the budget is. More pools divide that sum.
+const POOLS_BEYOND_BUDGET: u64 = 8;
 
 /// Shares of the pools by their names.
 pub(super) struct Shares {
@@ -63,9 +65,18 @@ impl Shares {
     fn assign_memory(&mut self, name: &str, capacity: u64, pools: usize) -> u64 {
         let left = self.memory_of.values().fold(self.budget, |left, taken| left.saturating_sub(*taken));
         let part = left / pools.saturating_sub(self.memory_of.len()).max(1) as u64;
-        let memory = (capacity / DATA_PER_MEMORY).min(part).max(self.memory_min);
+        let memory = (capacity / DATA_PER_MEMORY).min(part).max(self.floor(pools));
         self.memory_of.insert(name.to_owned(), memory);
         memory
+    }
+
+    /// Returns the least memory of one of so many `pools`. Without a budget, it is the configured limit.
+    fn floor(&self, pools: usize) -> u64 {
+        if self.budget == 0 {
+            return self.memory_min;
+        }
+        let all = self.budget.max(self.memory_min.saturating_mul(POOLS_BEYOND_BUDGET));
+        self.memory_min.min(all / pools.max(1) as u64)
     }
 
     pub(super) fn checksum_memory(&self, name: &str) -> u64 {
@@ -95,5 +106,14 @@ mod tests {
         shares.retain(|name| name != "large" && name != "late");
         assert_eq!(shares.assign_memory("late", 8000 * GIB, 3), 7 * GIB / 2);
         assert_eq!(Shares::new(&AgentConfig::default()).assign_memory("large", 8000 * GIB, 1), GIB / 4);
+    }
+
+    #[test]
+    fn many_pools_stay_within_the_budget_or_the_memory_of_eight() {
+        for (budget, expected) in [(4 * GIB, 4 * GIB), (GIB / 2, 2 * GIB), (0, 16 * GIB)] {
+            let mut shares = Shares::new(&AgentConfig { checksum_budget: budget, ..AgentConfig::default() });
+            let all: u64 = (0..64).map(|pool| shares.assign_memory(&pool.to_string(), 8000 * GIB, 64)).sum();
+            assert_eq!(all, expected, "{budget}");
+        }
     }
 }

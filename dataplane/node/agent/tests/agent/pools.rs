@@ -351,6 +351,27 @@ fn only_an_unused_pool_shares_its_checksum_memory_with_a_later_one() {
 }
 
 #[test]
+fn a_node_runs_64_pools_and_a_missing_disk_costs_only_its_own() {
+    run(43, |handle| async move {
+        let node = Node::with_disk("/0", 8 * MIB);
+        let mut all = DesiredNode { pools: Vec::new(), ..desired(1) };
+        for number in 0..64 {
+            let path = format!("/{number}");
+            node.disks.borrow_mut().insert(path.clone(), Ok(ram(8 * MIB)));
+            all.pools.extend(on_disks(1, None, &[&path]).pools);
+            all.pools[number].name = format!("disk-{number}");
+        }
+        node.disks.borrow_mut().remove("/40");
+        let agent = node.start(&handle).await;
+        agent.apply(all).await.unwrap();
+        let report = settled(&handle, &agent).await;
+        let down = report.pools.iter().filter(|pool| pool.health != PoolHealth::Online);
+        assert_eq!(Vec::from_iter(down.map(|pool| pool.name.as_str())), ["disk-40"]);
+        assert_eq!(agent.pool_counts().len(), 63);
+    });
+}
+
+#[test]
 fn an_unused_pool_gets_checksum_memory_for_an_added_disk() {
     run(42, |handle| async move {
         let node = Node::with_disk("/disk", 64 * MIB);

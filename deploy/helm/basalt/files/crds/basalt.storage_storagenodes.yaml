@@ -219,8 +219,9 @@ spec:
                       x-kubernetes-validations:
                       - messageExpression: "'spec.pools[].allocationUnit cannot be ' + string(self) + ': write 64Ki, 128Ki, 256Ki, 512Ki or 1Mi'"
                         rule: >-
-                          string(self) in ['64Ki', '65536', '0.0625Mi', '128Ki', '131072', '0.125Mi',
-                          '256Ki', '262144', '0.25Mi', '512Ki', '524288', '0.5Mi', '1Mi', '1048576', '1024Ki']
+                          self in ['64Ki', '65536', '0.0625Mi', '128Ki', '131072', '0.125Mi', '256Ki',
+                          '262144', '0.25Mi', '512Ki', '524288', '0.5Mi', '1Mi', '1048576', '1024Ki'] || self
+                          in [65536, 131072, 262144, 524288, 1048576]
                     cache:
                       description: |-
                         Cache on fast disks in front of the pool's. Can be added, changed and removed while the pool holds
@@ -374,7 +375,7 @@ spec:
                   - disks
                   - name
                   type: object
-                maxItems: 8
+                maxItems: 64
                 type: array
                 x-kubernetes-list-map-keys:
                 - name
@@ -714,7 +715,7 @@ spec:
                   - name
                   - state
                   type: object
-                maxItems: 32
+                maxItems: 64
                 type: array
                 x-kubernetes-list-map-keys:
                 - name
