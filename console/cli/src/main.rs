@@ -153,6 +153,9 @@ enum Command {
     },
     /// Return a detached volume to one of its snapshots, or take that back
     Revert(revert::RevertArguments),
+    /// Add disks to a node
+    #[command(subcommand, visible_alias = "disks")]
+    Disk(manage::DiskCommand),
     /// Move targets and replicas away from a node or pool
     Drain(DrainArguments),
     /// Without Kubernetes: ask for the release of a machine, before a reboot or an upgrade
@@ -302,6 +305,7 @@ async fn run_connected(settings: &Settings, command: Command, format: Format) ->
             anyhow::bail!("the name follows the command, as in: volume show {name}")
         }
         Command::Revert(arguments) => revert::run(&client, settings, arguments, format).await,
+        Command::Disk(command) => manage::run_disks(&client, settings, command, format).await,
         Command::Drain(arguments) => repair::drain(&client, arguments, format).await,
         Command::Replication(arguments) => repair::policy(&client, &arguments, format).await,
         Command::Rebalance(arguments) => rebalance::run(&client, &arguments, format).await,

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::nodes::Changes;
 use crate::workloads::WORKLOAD;
-use crate::{ControlView, Holder, Machine, NodeAction, Observed};
+use crate::{ControlView, Holder, LocalVolume, Machine, NodeAction, Observed};
 
 /// Time for which a disk must be a candidate. It is longer than the daemon's interval between scans, so the
 /// disk was scanned after another driver's volume had left the node.
@@ -153,22 +153,10 @@ fn claim(
     if disks.is_empty() || is_closed || !sees_all_processes(observed, &node) {
         return Ok(());
     }
-    if let Some(volume) = &machine.foreign_volume {
-        return Err(format!(
-            "volume {volume} of another driver is attached, and may be one of them; name the disks in spec.pools"
-        ));
-    }
+    check_attachments(machine)?;
     let mut settled = disks.to_vec();
     settled.retain(|disk| changes.held(format!("vacant/{node}/{}", disk.path), observed) >= SETTLE);
-    for volume in observed.memory.local_volumes.iter().filter(|volume| volume.may_be_on(&node, machine)) {
-        if !volume.is_comparable() {
-            let name = &volume.name;
-            return Err(format!(
-                "PersistentVolume {name} may stand for one of them; name the disks in spec.pools"
-            ));
-        }
-        settled.retain(|disk| volume.path.as_ref().is_none_or(|path| !disk.paths.contains(path)));
-    }
+    spare_volumes(&node, machine, &observed.memory.local_volumes, &mut settled)?;
     let Some(disk) = settled.first() else { return Ok(()) };
     let count = object.spec.pools.len();
     if count >= POOLS_MAX {
@@ -189,6 +177,52 @@ fn claim(
         pool["labels"] = json!(rule.pool_labels);
     }
     changes.act(NodeAction::ClaimDisk { node, version: object.resource_version(), pool });
+    Ok(())
+}
+
+/// Returns the disks that a rule selects, for a person who asks for them once. In Kubernetes, `place` has the
+/// node's name, its machine and the cluster's volumes.
+///
+/// # Errors
+///
+/// The reason why none may be taken: the rule is invalid, or a PersistentVolume may be one of them.
+pub fn select_disks<'a>(
+    rule: &DiskRule,
+    offered: &'a [Candidate],
+    place: Option<(&str, &Machine, &[LocalVolume])>,
+) -> Result<Vec<&'a Candidate>, String> {
+    let selector = Selector::of(rule)?;
+    let mut disks = Vec::from_iter(offered.iter().filter(|disk| selector.selects(disk)));
+    if let Some((node, machine, volumes)) = place.filter(|_| !disks.is_empty()) {
+        check_attachments(machine)?;
+        spare_volumes(node, machine, volumes, &mut disks)?;
+    }
+    Ok(disks)
+}
+
+fn check_attachments(machine: &Machine) -> Result<(), String> {
+    let Some(volume) = &machine.foreign_volume else { return Ok(()) };
+    Err(format!(
+        "volume {volume} of another driver is attached, and may be one of them; name the disks in spec.pools"
+    ))
+}
+
+/// Takes the disks of PersistentVolumes out of `disks`. Fails if the disk of one is not known.
+fn spare_volumes(
+    node: &str,
+    machine: &Machine,
+    volumes: &[LocalVolume],
+    disks: &mut Vec<&Candidate>,
+) -> Result<(), String> {
+    for volume in volumes.iter().filter(|volume| volume.may_be_on(node, machine)) {
+        if !volume.is_comparable() {
+            let name = &volume.name;
+            return Err(format!(
+                "PersistentVolume {name} may stand for one of them; name the disks in spec.pools"
+            ));
+        }
+        disks.retain(|disk| volume.path.as_ref().is_none_or(|path| !disk.paths.contains(path)));
+    }
     Ok(())
 }
 

@@ -29,7 +29,7 @@ mod workloads;
 
 use std::hash::Hasher as _;
 
-pub use claims::Candidate;
+pub use claims::{Candidate, select_disks};
 pub use firewall_tests::TestStep;
 pub use handover::ReplicatedVolume;
 pub use local_volumes::LocalVolume;

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
-use basalt_crds::ZONE_LABEL;
 use basalt_model::RunningTime;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use super::disks::{add_disks, has_disk};
 use super::manifest::{self, merge, merge_with_zone, present};
 use super::setting_flags::SettingFlags;
 use super::{Edit, Kind, Options, Request, files};
@@ -134,7 +134,7 @@ pub(crate) struct NodeFlags {
     /// Add a disk, by a name that survives a reboot; repeat it for more
     #[arg(long)]
     disk: Vec<String>,
-    /// Pool of these disks [default: the only one, or a new one named default]
+    /// Pool of these disks [default: that of --remove-disk, or else a new pool for each]
     #[arg(long, requires = "disk")]
     pool: Option<String>,
     /// Failure domain of all its pools; replicas are spread over zones
@@ -275,8 +275,12 @@ impl NodeFlags {
         let flags = present(json!({ "address": address, "cores": cores, "unschedulable": unschedulable }));
         let edit = Box::new(move |spec: &mut Value| {
             let mut pools = list(&spec["pools"]);
+            let pool = match &pool {
+                None if !disk.is_empty() => pool_of_all(&pools, &old_disks)?,
+                named => named.clone(),
+            };
             remove(&mut pools, &old_disks, &old_pools)?;
-            add_disks(&mut pools, pool.as_deref(), &disk)?;
+            add_disks(&mut pools, pool.as_deref(), &disk);
             if let Some(empty) = pools.iter().find(|pool| list(&pool["disks"]).is_empty()) {
                 bail!("pool {} would have no disk: use --remove-pool", empty["name"]);
             }
@@ -321,23 +325,12 @@ fn remove(pools: &mut Vec<Value>, disks: &[String], names: &[String]) -> anyhow:
     Ok(())
 }
 
-fn add_disks(pools: &mut Vec<Value>, name: Option<&str>, disks: &[String]) -> anyhow::Result<()> {
-    let name = match (name, pools.as_slice()) {
-        _ if disks.is_empty() => return Ok(()),
-        (Some(name), _) => json!(name),
-        (None, []) => json!("default"),
-        (None, [only]) => only["name"].clone(),
-        (None, _) => bail!("it has several pools: name one with --pool"),
-    };
-    if pools.iter().all(|pool| pool["name"] != name) {
-        // A new pool is in the zone of the node's first one.
-        let labels = present(json!({ ZONE_LABEL: pools.first().map(|first| &first["labels"][ZONE_LABEL]) }));
-        pools.push(json!({ "name": name, "labels": labels }));
-    }
-    for pool in pools.iter_mut().filter(|pool| pool["name"] == name) {
-        pool["disks"] = extended(list(&pool["disks"]), disks);
-    }
-    Ok(())
+/// Returns the pool of the disks that are replaced, if there are any.
+fn pool_of_all(pools: &[Value], disks: &[String]) -> anyhow::Result<Option<String>> {
+    let mut holders = pools.iter().filter(|pool| disks.iter().any(|disk| has_disk(pool, disk)));
+    let first = holders.next().and_then(|pool| pool["name"].as_str());
+    ensure!(holders.next().is_none(), "the disks to remove are in several pools: replace one at a time");
+    Ok(first.map(str::to_owned))
 }
 
 impl VolumeFlags {
@@ -361,16 +354,6 @@ impl DeleteFlags {
     }
 }
 
-fn list(value: &Value) -> Vec<Value> {
+pub(super) fn list(value: &Value) -> Vec<Value> {
     value.as_array().cloned().unwrap_or_default()
-}
-
-/// Returns the list with those of `more` that it lacks.
-fn extended(mut list: Vec<Value>, more: &[String]) -> Value {
-    for text in more {
-        if list.iter().all(|item| item != text) {
-            list.push(json!(text));
-        }
-    }
-    list.into()
 }

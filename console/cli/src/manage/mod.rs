@@ -5,6 +5,7 @@
 //! resource, a [`Request`] edits that, the resource's own rules check the result, and the operator's
 //! conversion turns it back. The difference is a [`Step`]. All steps are planned before the first is sent.
 
+mod disks;
 mod files;
 mod flags;
 mod hosts;
@@ -25,6 +26,7 @@ use basalt_client::Client;
 use basalt_model::{Node, ObjectUid};
 use serde_json::{Value, json};
 
+pub(crate) use self::disks::{DiskCommand, run_disks};
 pub(crate) use self::flags::{Command, TRANSPORTS};
 use self::lookup::Lookup;
 pub(crate) use self::volume::naming;

@@ -25,7 +25,7 @@ const REFUSED: [Reason; 4] = [
 ];
 /// Time after which such a reason ends a wait. The daemon needs a few seconds to notice a disk that was
 /// wiped.
-const REFUSED_FOR: Duration = Duration::from_secs(10);
+pub(super) const REFUSED_FOR: Duration = Duration::from_secs(10);
 /// Longest wait for a node to confirm that the last replicas of a pool are deleted.
 const CONFIRMATION_MAX: RunningTime = RunningTime(60_000);
 

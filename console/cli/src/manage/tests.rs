@@ -184,12 +184,17 @@ fn flags_add_and_remove_disks_and_pools() {
         let words: Vec<_> = "change node a".split(' ').chain(line.split(' ')).collect();
         node::edited(&command(&words), Some(spec))
     };
-    let grown = change(&a_node().spec, "--disk /dev/y --disk /dev/x --zone z1").unwrap();
+    let grown = change(&a_node().spec, "--pool fast --disk /dev/y --disk /dev/x --zone z1").unwrap();
     let two = change(&grown, "--pool slow --disk /dev/z").unwrap();
     let pools = node::document(&two)["pools"].clone();
     assert_eq!(pools[0]["disks"], json!(["/dev/x", "/dev/y"]));
     assert_eq!(pools[1]["labels"], json!({ "topology.kubernetes.io/zone": "z1" }));
-    assert!(refusal(change(&two, "--disk /dev/w")).contains("--pool"));
+    let own = node::document(&change(&two, "--disk /dev/v --disk /dev/z --disk /dev/w").unwrap());
+    let added = |index: usize| json!([own["pools"][index]["name"], own["pools"][index]["disks"]]);
+    assert_eq!([added(0), added(1)], [json!(["disk-2", ["/dev/v"]]), json!(["disk-3", ["/dev/w"]])]);
+    assert_eq!(flags::list(&own["pools"]).len(), 4);
+    let both = "--remove-disk /dev/x --remove-disk /dev/z --disk /dev/w";
+    assert!(refusal(change(&two, both)).contains("several pools"));
     assert!(refusal(change(&two, "--remove-disk /dev/z")).contains("--remove-pool"));
     assert!(refusal(change(&two, "--remove-pool none")).contains("no pool none"));
     assert_eq!(change(&two, "--remove-pool slow").unwrap(), grown);

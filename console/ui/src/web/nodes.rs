@@ -83,6 +83,7 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
             div.actions {
                 a.button href=(link("volumes", &[("node", name)])) { "Its volumes" }
                 (action("Add a disk", "add-disk", name))
+                @if !node.observed.vacant_disks.is_empty() { (action("Add all blank disks", "add-blank-disks", name)) }
                 @if !Mistyped::all(node).is_empty() { (action("Remove a disk or pool", "remove-disk", name)) }
                 (action("Drain", "drain", name))
                 @if !node.drains.is_empty() { (action("End the drain", "undrain", name)) }

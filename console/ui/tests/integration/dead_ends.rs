@@ -112,6 +112,31 @@ fn an_untouched_replica_count_does_not_undo_a_change() {
 }
 
 #[test]
+fn a_disk_becomes_a_pool_of_its_own_unless_the_form_names_one() {
+    let site = Site::start(None);
+    site.load([]);
+    let untouched = site.fill("add-disk", "n1", &[("disk", "/new")]);
+    assert_eq!(site.preview("add-disk", "n1", &untouched), "kubectl basalt disk add n1 -- /new");
+    assert_eq!(
+        site.preview("add-disk", "n1", "disk=/new&pool=p"),
+        "kubectl basalt disk add n1 --pool=p -- /new"
+    );
+
+    assert!(!site.get("node?name=n1").body.contains("add-blank-disks"));
+    let mut node = crate::site::node();
+    let disk = basalt_model::VacantDisk { model: "<Fast>".to_owned(), ..Default::default() };
+    node.observed.vacant_disks.insert("/blank".parse().unwrap(), disk);
+    site.monitor.apply(Event::Node(Box::new(node)));
+    site.get("node?name=n1").has(200, &["do=add-blank-disks"]);
+    site.get("action?do=add-blank-disks&on=n1").has(200, &["/blank", "&lt;Fast&gt;"]);
+    site.act("add-blank-disks", "n1", "model=").has(422, &["confirm"]);
+    assert_eq!(
+        site.preview("add-blank-disks", "n1", "model=a"),
+        "kubectl basalt disk add n1 --blank --model=a"
+    );
+}
+
+#[test]
 fn only_what_never_came_to_be_is_offered_for_removal() {
     let site = Site::start(None);
     site.load([]);

@@ -62,7 +62,6 @@ enum Change {
     Snapshot(snapshot::Change),
     Claim(creation::NewClaim),
     Removal(removal::Removal),
-    Disk(node::Disk),
     Mistyped(Mistyped),
     Schedule(schedule::Change),
 }
@@ -126,7 +125,6 @@ impl Change {
             Self::Snapshot(change) => change.request(clients).await?,
             Self::Claim(claim) => claim.request(clients.kube()?).await?,
             Self::Removal(removal) => return removal.requests(clients.kube()?).await,
-            Self::Disk(disk) => disk.request(clients).await?,
             Self::Mistyped(entry) => entry.request(clients).await?,
             Self::Schedule(change) => change.request(clients.kube()?).await?,
         }])
@@ -142,7 +140,8 @@ impl Input<'_> {
             (_, Subject::Removable(what, key)) => {
                 return removal::Removal::of(self, *what, key).map(Change::Removal);
             }
-            ("add-disk", Subject::Node(it)) => return node::Disk::of(self, it).map(Change::Disk),
+            ("add-disk", Subject::Node(it)) => node::add_disk(self, it)?,
+            ("add-blank-disks", Subject::Node(it)) => node::add_blank_disks(self, it)?,
             ("remove-disk", Subject::Node(it)) => return Mistyped::of(self, it).map(Change::Mistyped),
             ("create-claim", _) => return creation::NewClaim::of(self).map(Change::Claim),
             ("create", _) => {

@@ -1,13 +1,15 @@
 //! Forms for a node.
 
-use basalt_model::{Node, PoolName};
+use basalt_model::Node;
 use maud::html;
 
 use super::fields::options;
 use super::{Context, Form};
 use crate::web::actions::Mistyped;
+use crate::words::size;
 
-pub(super) fn change(Context { fields, title, .. }: &Context<'_>, action: &str, node: &Node) -> Form {
+pub(super) fn change(context: &Context<'_>, action: &str, node: &Node) -> Form {
+    let Context { fields, title, .. } = context;
     match action {
         "drain" => {
             let scopes = [
@@ -38,19 +40,38 @@ pub(super) fn change(Context { fields, title, .. }: &Context<'_>, action: &str, 
             let fields = fields.choice("entry", "Remove", all, &first);
             Form::new(format!("Remove a disk or pool from {title}"), explanation, fields, "Remove")
         }
+        "add-blank-disks" => add_blank_disks(context, node),
         _ => {
-            let pools = Vec::from_iter(node.spec.pools.keys().map(PoolName::as_str));
             let explanation = html! {
-                "The daemon takes only a blank disk, while the volumes stay in use. A disk that it has \
-                 taken can never leave its pool again."
+                "The daemon takes only a blank disk, while the volumes stay in use. The disk becomes a pool \
+                 of its own. Name a pool only for volumes that are larger than one disk."
             };
-            let label = format!("Pool: {}", [&pools[..], &["a new name"]].concat().join(" or "));
             let fields = html! {
                 (fields.text("disk", "Disk, by a name that survives a reboot: /dev/disk/by-id/…", "", true))
-                (fields.text("pool", &label, pools.first().unwrap_or(&"default"), true))
+                (fields.text("pool", "Pool, existing or new; empty for a pool of its own", "", false))
                 (fields.confirm(title))
             };
             Form::new(format!("Add a disk to {title}"), explanation, fields, "Add the disk")
         }
     }
+}
+
+fn add_blank_disks(Context { fields, title, .. }: &Context<'_>, node: &Node) -> Form {
+    let explanation = html! {
+        "Each blank, local and unused disk of at least 1 GiB becomes a pool of its own, also one that you hold \
+         in reserve. The node has found these:"
+    };
+    let fields = html! {
+        ul {
+            @for (path, disk) in &node.observed.vacant_disks {
+                li {
+                    code { (path) } " " (disk.model)
+                    @if let Some(bytes) = node.observed.blank_disks.get(path) { " " (size(*bytes)) }
+                }
+            }
+        }
+        (fields.text("model", "Only this model, as a shell pattern; empty for all", "", false))
+        (fields.confirm(title))
+    };
+    Form::new(format!("Add all blank disks to {title}"), explanation, fields, "Add the disks")
 }
