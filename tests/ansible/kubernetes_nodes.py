@@ -111,7 +111,7 @@ class Nodes(Controller):
         return path
 
     def hosts(self, disks: Mapping[str, list[str]], **variables: Any) -> Path:
-        """Writes an inventory whose storage nodes have these disks. The other nodes are clients."""
+        """Writes an inventory whose storage nodes have one pool of these disks. The others are clients."""
 
         def host(name: str) -> dict[str, Any]:
             python = self.folder / f"python-{name}"
@@ -120,7 +120,9 @@ class Nodes(Controller):
                 "ansible_python_interpreter": python,
                 "basalt_node_name": name,
             }
-            return own | {"basalt_disks": [self.disk(name, path) for path in disks.get(name, [])]}
+            paths = [self.disk(name, path) for path in disks.get(name, [])]
+            pools = [{"name": "default", "disks": paths}]
+            return own | ({"basalt_pools": pools} if len(paths) > 1 else {"basalt_disks": paths})
 
         values = yaml.safe_load((ROOT / "xtask/src/up/pods/values.yaml").read_text())
         defaults = {

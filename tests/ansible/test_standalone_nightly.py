@@ -75,7 +75,7 @@ def test_growth_reinstallation_and_removal(lab):
 
     # The new hosts come first in the inventory, and the run is interrupted while their members join.
     cluster.nodes = {node: {"basalt_disks": node.disks[:1]} for node in (c, b, a)}
-    cluster.nodes[b] = {"basalt_disks": b.disks}
+    cluster.nodes[b] = {"basalt_pools": [{"name": "default", "disks": b.disks}]}
     running = cluster.start("install")
     running.wait_for("Join the members")
     running.interrupt()
@@ -95,6 +95,7 @@ def test_growth_reinstallation_and_removal(lab):
     cluster.nodes[c] = {"basalt_disks": c.disks}
     cluster.play("install")
     assert cluster.members() == {**members, "c": max(members.values()) + 1}
+    assert [pool["name"] for pool in cluster.ask("nodes", "c")["nodes"][0]["pools"]] == ["default", "disk-2"]
     cluster.check("data")
 
     disk = {"basalt_remove_node": "b", "basalt_remove_disk": b.disks[0]}

@@ -193,9 +193,18 @@ def test_a_dead_host_that_is_gone_needs_no_address():
 
 def test_replacing_a_disk_takes_no_pool_away():
     hosts = running()
-    hosts[0]["cluster"]["nodes"][0]["pools"] = [{"name": "p"}]
+    hosts[0]["cluster"]["nodes"][0]["pools"] = [{"name": "p", "disks": ["/a"]}]
     inventory = {"nodes": ["a", "b"], "members": [], "new_authority": False, "replaces_disks": True}
     assert "lacks its pool p" in plan(hosts, inventory)["errors"][0]
+
+
+def test_listed_disks_get_pools_and_the_pools_of_a_rule_stay():
+    hosts = running(pools=[{"disks": ["/new", "/a"]}], disks={"/new": {"content": "blank"}})
+    present = [{"name": "claimed-1", "disks": ["/c"]}, {"name": "default", "disks": ["/a"]}]
+    hosts[0]["cluster"]["nodes"][0]["pools"] = [pool | {"id": pool["name"]} for pool in present]
+    inventory = {"nodes": ["a", "b"], "members": [], "new_authority": False, "replaces_disks": True}
+    new = {"name": "disk-2", "disks": ["/new"]}
+    assert plan(hosts, inventory)["pools"] == {"a": [new, present[1], present[0]], "b": []}
 
 
 def test_a_member_keeps_its_address():

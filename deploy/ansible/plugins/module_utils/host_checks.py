@@ -116,8 +116,8 @@ class Checks:
     def pools(self, pools: list[dict[str, Any]]) -> None:
         disks, names = Disks(self.system), set()
         for pool in pools:
-            name, paths = str(pool.get("name", "")), pool.get("disks")
-            if not POOL_NAME.fullmatch(name) or name in names:
+            name, paths = str(pool.get("name", "without a name")), pool.get("disks")
+            if "name" in pool and (not POOL_NAME.fullmatch(name) or name in names):
                 self.problems.append(f"a pool is named {name!r}: give each its own name of a-z, 0-9 and -")
             names.add(name)
             if not isinstance(paths, list) or not paths:

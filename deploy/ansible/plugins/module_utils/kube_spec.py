@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 
 from .kube import Json, KubeError
+from .pool_names import CLAIMED, named_pools
 
 CACHE_OPTIONS: Json = {
     "disks": {"type": "list", "elements": "str", "required": True},
@@ -14,7 +15,7 @@ CACHE_OPTIONS: Json = {
     "allow_single_replicas": {"type": "bool"},
 }
 POOL_OPTIONS: Json = {
-    "name": {"type": "str", "required": True},
+    "name": {"type": "str"},
     "disks": {"type": "list", "elements": "str", "required": True},
     "driver": {"type": "str"},
     "layout": {"type": "str"},
@@ -54,7 +55,8 @@ def grown(spec: Json, node: Json) -> tuple[Json, list[str]]:
     """
     if "pools" in node["spec"]:
         raise KubeError(f"{node['name']}: name the pools in basalt_pools, not in basalt_node_spec")
-    if len({pool["name"] for pool in node["pools"]}) < len(node["pools"]):
+    inventory = named_pools(node["pools"], spec.get("pools", []))
+    if len({pool["name"] for pool in inventory}) < len(inventory):
         raise KubeError(f"{node['name']}: two pools of basalt_pools have the same name")
     spec = copy.deepcopy({**spec, **node["spec"]})
     if node["address"]:
@@ -67,7 +69,7 @@ def grown(spec: Json, node: Json) -> tuple[Json, list[str]]:
     if further:
         spec["listeners"] = listeners + further
     pools = {pool["name"]: pool for pool in spec.get("pools", [])}
-    for wanted in map(pool_fields, node["pools"]):
+    for wanted in map(pool_fields, inventory):
         pool = pools.setdefault(wanted["name"], {"disks": []})
         absent = [disk for disk in pool["disks"] if disk not in wanted["disks"]]
         new = [disk for disk in wanted["disks"] if disk not in pool["disks"]]
@@ -84,7 +86,7 @@ def grown(spec: Json, node: Json) -> tuple[Json, list[str]]:
     if pools:
         spec["pools"] = list(pools.values())
     named = {disk for pool in node["pools"] for disk in pool["disks"]}
-    own = [pool for name, pool in pools.items() if not name.startswith("claimed-")]
+    own = [pool for name, pool in pools.items() if not name.startswith(CLAIMED)]
     return spec, [disk for pool in own for disk in pool["disks"] if disk not in named]
 
 

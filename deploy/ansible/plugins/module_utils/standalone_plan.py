@@ -17,6 +17,8 @@ import re
 from collections import Counter
 from typing import Any
 
+from .pool_names import CLAIMED, named_pools
+
 API_PORT = 7440
 PEER_PORT = 7441
 MEMBERS_DEFAULT = 3
@@ -64,6 +66,7 @@ def plan(hosts: list[Json], inventory: Json) -> Json:
     """Returns the plan. `inventory` has the names of all `nodes` and `members`, and the run's switches."""
     result = overview(hosts)
     errors, cluster = result["errors"], result["cluster"]
+    hosts = [{**host, "pools": pools_of(host, cluster)} for host in hosts]
     errors += naming_errors(hosts)
     absent = sorted({*inventory["nodes"], *inventory["members"]} - {host["host"] for host in hosts})
     if absent and not (cluster and result["authority"]):
@@ -95,12 +98,23 @@ def plan(hosts: list[Json], inventory: Json) -> Json:
         blind=not cluster and not founds,
         founder=first if founds else None,
         members=members,
+        pools={host["host"]: host["pools"] for host in hosts},
         peers=peers(members, cluster),
         admin=result["admin"] or first,
         authority=result["authority"] or first or hosts[0]["host"],
         warnings=warnings(hosts, inventory, members, cluster, absent),
     )
     return result
+
+
+def pools_of(host: Json, cluster: Json | None) -> list[Json]:
+    """Returns all pools that a host is to have: those of the inventory, and those that a rule has made."""
+    nodes = cluster["nodes"] if cluster else []
+    present = [pool for node in nodes if node["name"] == host["name"] for pool in node["pools"]]
+    pools = named_pools(host["pools"], present)
+    names = {pool["name"] for pool in pools}
+    claimed = [pool for pool in present if pool["name"].startswith(CLAIMED) and pool["name"] not in names]
+    return pools + [{"name": pool["name"], "disks": pool["disks"]} for pool in claimed]
 
 
 def has_log(host: Json) -> bool:

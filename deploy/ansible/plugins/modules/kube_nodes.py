@@ -23,6 +23,10 @@ options:
     type: list
     elements: dict
     required: true
+  claims_disks:
+    description: Whether the operator's rule claims disks. V(present) then also waits for a first pool.
+    type: bool
+    default: false
 """
 
 EXAMPLES = r"""
@@ -91,6 +95,8 @@ def converge(kube: Kube) -> None:
     if kube.check_mode:
         return
     try:
+        if kube.params["claims_disks"]:
+            kube.until("the rule has claimed a disk", lambda: claim_obstacle(kube))
         kube.until("the storage nodes are online", lambda: nodes_obstacle(kube, names))
     except WaitError as error:
         hints = [text for text in map(pod_obstacle, kube.items("pods")) if text]
@@ -100,6 +106,13 @@ def converge(kube: Kube) -> None:
     ready = condition(kube.installed_cluster(), "Ready")
     if ready.get("status") != "True":
         kube.warn(f"The StorageCluster is {ready.get('reason')}: {ready.get('message')}")
+
+
+def claim_obstacle(kube: Kube) -> str | None:
+    if any(item["spec"].get("pools") for item in kube.items(STORAGE_NODES)):
+        return None
+    said = condition(kube.installed_cluster(), "Ready").get("message")
+    return f"no node has a pool; the rule needs a blank disk that meets its conditions ({said})"
 
 
 def planned(item: Json | None, node: Json) -> tuple[Json, list[str]]:
@@ -170,6 +183,7 @@ def main() -> None:
     arguments = {
         "state": {"type": "str", "choices": ["labelled", "present"], "required": True},
         "nodes": {"type": "list", "elements": "dict", "required": True, "options": node},
+        "claims_disks": {"type": "bool", "default": False},
     }
     run_module(arguments, converge)
 

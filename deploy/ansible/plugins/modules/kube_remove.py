@@ -62,6 +62,7 @@ from ..module_utils.kube import (
 from ..module_utils.kube_health import node_obstacle
 from ..module_utils.kube_pods import wipe
 from ..module_utils.kube_spec import POOL_OPTIONS, REMAKE, successor, with_disks
+from ..module_utils.pool_names import named_pools
 
 # Time after which a drain that cannot move something counts as failed.
 BLOCKED_SECONDS = 60
@@ -189,7 +190,7 @@ def remove_disk(kube: Kube, cluster: Json, name: str, disk: str) -> None:
     if not pool:
         kube.warn(f"{name} has no disk {disk}.")
         return
-    new = successor(pool, disk, kube.params["pools"])
+    new = successor(pool, disk, named_pools(kube.params["pools"], item["spec"]["pools"]))
     disks = [new if new and it == disk else it for it in pool["disks"] if new or it != disk]
     known = next(
         (it for it in kube.basalt("nodes", name)["nodes"][0]["pools"] if it["name"] == pool["name"]), None

@@ -84,8 +84,8 @@ def converge(params: Json, _check_mode: bool) -> Json:
         raise BasaltError("a cluster without Kubernetes needs Debian or Ubuntu, with systemd")
     for pool in params["pools"]:
         disks = pool.get("disks")
-        if "name" not in pool or not isinstance(disks, list) or not all(isinstance(d, str) for d in disks):
-            raise BasaltError(f"each pool needs a name and a list of disks; found {pool}")
+        if not isinstance(disks, list) or not all(isinstance(d, str) for d in disks):
+            raise BasaltError(f"each pool needs a list of disks; found {pool}")
     packages, member = installed(), member_identity()
     cluster, silence = None, None
     if "basalt-cli" in packages and CLI_CONFIG.exists() and (member or params["asks"]):

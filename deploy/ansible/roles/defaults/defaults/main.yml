@@ -7,7 +7,8 @@ basalt_node_name: "{{ inventory_hostname }}"
 basalt_address: >-
   {{ ansible_facts.default_ipv4.address | default(ansible_facts.default_ipv6.address) | default('') }}
 basalt_disks: []
-basalt_pools: "{{ [{'name': 'default', 'disks': basalt_disks}] if basalt_disks else [] }}"
+basalt_pools: "{{ [{'disks': basalt_disks}] if basalt_disks else [] }}"
+basalt_claim_disks: {}
 basalt_zone: ""
 basalt_polling: ""
 basalt_transports: [tcp]

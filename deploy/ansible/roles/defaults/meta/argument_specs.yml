@@ -25,16 +25,39 @@ argument_specs:
           - The default is the IPv4 address of the default route, or else the IPv6 address.
         type: str
       basalt_disks:
-        description: Disks of the pool C(default), by paths that survive a reboot.
+        description: Disks by paths that survive a reboot. Each new one becomes a pool of its own.
         type: list
         elements: str
         default: []
       basalt_pools:
         description:
           - Pools of the host, each with C(name), C(disks) and other settings of a pool, such as C(driver).
-          - The default is one pool with O(basalt_disks).
+          - An entry without C(name) makes a pool of each new disk. The default is such an entry of O(basalt_disks).
         type: list
         elements: dict
+      basalt_claim_disks:
+        description:
+          - Rule that makes a pool of each blank, local and unused disk that meets all of its conditions.
+          - In Kubernetes it is the chart value C(nodes.claimDisks), so give all hosts the same.
+        type: dict
+        options:
+          enabled:
+            description: Whether disks are claimed.
+            type: bool
+          models:
+            description: Shell patterns, one of which the disk's model must match.
+            type: list
+            elements: str
+          paths:
+            description: Shell patterns, one of which a path of the disk must match.
+            type: list
+            elements: str
+          minSize:
+            description: Smallest size of a disk. The default is 1Gi.
+            type: str
+          maxSize:
+            description: Largest size of a disk.
+            type: str
       basalt_zone:
         description: Failure domain of the host. The replicas of a volume go to different zones.
         type: str

@@ -11,3 +11,5 @@ basalt_host_groups: >-
   {{ (['node'] if inventory_hostname in basalt_node_hosts else [])
      + (['member'] if inventory_hostname in (groups.basalt_members | default([]) or basalt_node_hosts) else [])
      + (['client'] if inventory_hostname in basalt_client_hosts else []) }}
+
+basalt_claims_disks: "{{ basalt_claim_disks.enabled | default(false) | bool }}"

@@ -45,6 +45,7 @@
     timeout: "{{ basalt_timeout }}"
     state: present
     nodes: "{{ basalt_kubernetes_nodes }}"
+    claims_disks: "{{ basalt_claims_disks }}"
   run_once: true
   delegate_to: "{{ basalt_kube_host }}"
   vars:

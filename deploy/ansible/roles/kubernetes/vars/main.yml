@@ -22,6 +22,7 @@ basalt_kubernetes_values: >-
   {{ basalt_kubernetes_own_values
      | combine({'memberCount': 3 if basalt_node_hosts | length >= 3 else 1},
                {'volumeDefaults': {'replicas': basalt_replicas | int} } if basalt_replicas is defined else {},
+               {'nodes': {'claimDisks': basalt_claim_disks} } if basalt_claim_disks else {},
                basalt_helm_values, recursive=true) }}
 
 basalt_kubernetes_hosts: "{{ ansible_play_hosts | select('in', basalt_node_hosts) | list }}"

@@ -39,7 +39,7 @@
       name: "{{ basalt_node_name | string }}"
       address: "{{ basalt_address }}"
       zone: "{{ basalt_zone }}"
-      has_pools: "{{ basalt_pools | length > 0 }}"
+      has_pools: "{{ basalt_pools | length > 0 or basalt_claims_disks | bool }}"
 
 - name: Judge all hosts together
   run_once: true # noqa: run-once[task]

@@ -46,7 +46,7 @@
   basalt.storage.basalt_node:
     name: "{{ basalt_node_name }}"
     address: "{{ basalt_address }}"
-    pools: "{{ basalt_pools }}"
+    pools: "{{ basalt_plan.pools[inventory_hostname] }}"
     zone: "{{ basalt_zone or omit }}"
     listeners: "{{ basalt_listeners }}"
     allow_removal: "{{ basalt_replace_disks }}"
@@ -54,10 +54,21 @@
     wait_timeout: "{{ basalt_timeout }}"
   delegate_to: "{{ basalt_plan.admin if ansible_check_mode else inventory_hostname }}"
 
+- name: Make a pool of each blank disk
+  when: basalt_is_node and basalt_claims_disks | bool and (not ansible_check_mode or basalt_plan.cluster is mapping)
+  basalt.storage.standalone_claim_disks:
+    name: "{{ basalt_node_name }}"
+    rule: "{{ basalt_claim_disks }}"
+    zone: "{{ basalt_zone }}"
+    timeout: "{{ basalt_timeout }}"
+  delegate_to: "{{ basalt_plan.admin if ansible_check_mode else inventory_hostname }}"
+
 - name: Show the nodes that a new cluster would get
   when: basalt_is_node and ansible_check_mode and basalt_plan.founder is string
   ansible.builtin.debug:
-    msg: "Node {{ basalt_node_name }} at {{ basalt_address }} gets the pools {{ basalt_pools | to_json }}."
+    msg: >-
+      Node {{ basalt_node_name }} at {{ basalt_address }} gets the pools
+      {{ basalt_plan.pools[inventory_hostname] | to_json }}.
   changed_when: true
 
 - name: Show warnings
@@ -67,7 +78,9 @@
   run_once: true
 
 - name: Write and read a volume
-  when: basalt_smoke_test | bool and basalt_surveys | map(attribute='pools') | flatten | length > 0
+  when:
+    - basalt_smoke_test | bool
+    - basalt_claims_disks | bool or basalt_surveys | map(attribute='pools') | flatten | length > 0
   basalt.storage.standalone_smoke_test:
     timeout: "{{ basalt_timeout }}"
   delegate_to: "{{ basalt_plan.admin }}"
