@@ -153,7 +153,7 @@ enum Command {
     },
     /// Return a detached volume to one of its snapshots, or take that back
     Revert(revert::RevertArguments),
-    /// Add disks to a node
+    /// Add, replace or remove the disks of a node
     #[command(subcommand, visible_alias = "disks")]
     Disk(manage::DiskCommand),
     /// Move targets and replicas away from a node or pool

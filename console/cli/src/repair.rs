@@ -89,7 +89,7 @@ pub(crate) async fn drain(client: &Client, arguments: DrainArguments, format: Fo
 }
 
 /// Polls the drains of a node.
-async fn left_to_move(client: &Client, node: &Node) -> anyhow::Result<Poll<()>> {
+pub(crate) async fn left_to_move(client: &Client, node: &Node) -> anyhow::Result<Poll<()>> {
     ensure!(!node.drains.is_empty(), "the drain of node {} was cancelled", node.name);
     let (volumes, snapshots) = (client.volumes().all().await?.items, client.snapshots().all().await?.items);
     let moving: BTreeSet<_> = node.undrained(&volumes, &snapshots).0.into_iter().collect();

@@ -181,14 +181,16 @@ impl Work {
         )
     }
 
-    pub(super) async fn run(
+    /// Sends the change. If it `waits`, the removal of a pool is repeated until the node has confirmed its
+    /// last deletions.
+    pub(super) async fn send(
         &self,
         client: &Client,
-        wait: WaitArguments,
+        waits: bool,
         discards_trash: bool,
     ) -> anyhow::Result<()> {
         match &self.mutation {
-            Some(mutation) if !self.removed.is_empty() && wait.is_asked() => {
+            Some(mutation) if !self.removed.is_empty() && waits => {
                 let send = async || {
                     // A deletion that this waits for ends in the trash.
                     if !discards_trash {
@@ -207,6 +209,16 @@ impl Work {
             Some(mutation) => drop(client.change_once(mutation).await?),
             None => {}
         }
+        Ok(())
+    }
+
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        wait: WaitArguments,
+        discards_trash: bool,
+    ) -> anyhow::Result<()> {
+        self.send(client, wait.is_asked(), discards_trash).await?;
         if matches!(self.mutation, Some(Mutation::DeleteNode { .. })) {
             return Ok(());
         }

@@ -15,7 +15,7 @@ use crate::kubernetes::Kubernetes;
 use crate::manage::flags::list;
 use crate::manage::{Kind, MANAGED, Options, Request, Work, node, standalone};
 use crate::settings::Settings;
-use crate::wait::{self, Poll, WaitArguments};
+use crate::wait::{self, Poll};
 
 /// Longest wait for the operator to pass an edit on. After it, the command fails with the operator's words.
 const SYNC_MAX: RunningTime = RunningTime(30_000);
@@ -54,6 +54,12 @@ impl<'a> Editor<'a> {
         Ok(Self { client, node, kubernetes, options })
     }
 
+    /// Returns an editor that only checks its edits.
+    pub(super) fn rehearsal(&self) -> Self {
+        let (node, kubernetes) = (self.node.clone(), self.kubernetes.clone());
+        Self { client: self.client, node, kubernetes, options: Options { dry_run: true, ..self.options } }
+    }
+
     /// Edits the list of pools. Returns once the control plane has accepted the result.
     pub(super) async fn edit(
         &self,
@@ -71,11 +77,8 @@ impl<'a> Editor<'a> {
             return self.edit_object(kubernetes, &request).await;
         }
         let step = node::plan(self.client, &request).await?;
-        if let Work::Node(work) = &step.work {
-            work.check_trash(self.client).await?;
-            if !self.options.dry_run {
-                work.run(self.client, WaitArguments::default(), false).await?;
-            }
+        if let (Work::Node(work), false) = (&step.work, self.options.dry_run) {
+            work.send(self.client, true, false).await?;
         }
         Ok(PoolChange::between(&step.before, &step.after))
     }
@@ -146,6 +149,11 @@ impl PoolChange {
             Self { name: name.clone(), before, after }
         };
         names.map(change).filter(|change| change.before != change.after).collect()
+    }
+
+    /// Returns true if a disk leaves a pool that stays.
+    pub(super) fn loses_disk(&self) -> bool {
+        !self.after.is_empty() && self.before.iter().any(|disk| !self.after.contains(disk))
     }
 
     /// Returns the change for people.

@@ -4,11 +4,12 @@
 //! changed. The control plane and the daemon do the work, and have the last word on what is safe.
 
 mod addition;
+mod departure;
 mod edit;
 
 use anyhow::{Context as _, bail};
 use basalt_client::Client;
-use basalt_model::{NodeName, NvmeName};
+use basalt_model::{NodeName, NvmeName, PoolName};
 use serde_json::{Value, json};
 
 pub(super) use self::addition::add_disks;
@@ -24,6 +25,10 @@ use crate::wait::Poll;
 pub(crate) enum DiskCommand {
     /// Give a node blank disks. Each becomes a pool of its own, unless --pool names one
     Add(addition::Arguments),
+    /// Put a blank disk in the place of a dead or working one
+    Replace(departure::Replacement),
+    /// Move the data off a disk, and take it out of its pool; a pool's only disk takes the pool with it
+    Remove(departure::Target),
 }
 
 /// Carries out one of the commands.
@@ -35,13 +40,19 @@ pub(crate) async fn run_disks(
 ) -> anyhow::Result<()> {
     let (name, options) = match &command {
         DiskCommand::Add(asked) => (asked.node.clone(), asked.options),
+        DiskCommand::Replace(departure::Replacement { target, .. }) | DiskCommand::Remove(target) => {
+            (target.node.clone(), target.options)
+        }
     };
+    let is_addition = matches!(command, DiskCommand::Add(_));
     let work = async {
         let editor = Editor::of(client, settings, &name, options).await?;
         let changes = match command {
             DiskCommand::Add(asked) => addition::add(&editor, asked).await?,
+            DiskCommand::Replace(asked) => departure::replace(&editor, asked).await?,
+            DiskCommand::Remove(asked) => departure::remove(&editor, asked).await?,
         };
-        if !options.dry_run {
+        if !(options.dry_run || (is_addition && changes.is_empty())) {
             until_online(client, &name, &changes, options).await?;
         }
         anyhow::Ok(changes)
@@ -55,15 +66,22 @@ pub(crate) async fn run_disks(
         return print_json(&json!({ "node": name, "changed": changed, "dryRun": dry_run, "pools": pools }));
     }
     if !changed {
-        print_line(&format!("node {name} is unchanged: it has no such disk outside its pools"));
+        print_line(&format!("node {name} is unchanged"));
     }
+    let is_under_way = !dry_run && !options.wait.is_asked() && changes.iter().any(PoolChange::loses_disk);
     for change in changes {
         print_line(&format!("node {name}: {}{}", change.words(), if dry_run { " (dry run)" } else { "" }));
+    }
+    if is_under_way {
+        print_line(
+            "keep a disk that works attached until it has left; to wait, repeat the command with --wait",
+        );
     }
     Ok(())
 }
 
-/// With `--wait`, waits until the changed pools run on their disks. Other pools may have faults of their own.
+/// With `--wait`, waits until the changed pools run on exactly their disks. Other pools may have faults of
+/// their own. Without a change, the wait is for the work of an earlier command.
 async fn until_online(
     client: &Client,
     name: &NodeName,
@@ -73,10 +91,16 @@ async fn until_online(
     let began = std::time::Instant::now();
     let poll = async || {
         let mut node = client.get_node(name).await?.context("it was deleted meanwhile")?;
-        node.spec.pools.retain(|pool, _| changes.iter().any(|change| change.name == pool.as_str()));
+        let is_awaited = |pool: &PoolName| match changes {
+            [] => departure::obstacle(&node, pool).is_some() || node.replacements.contains_key(pool),
+            _ => changes.iter().any(|change| change.name == pool.as_str()),
+        };
+        let awaited = Vec::from_iter(node.spec.pools.keys().filter(|pool| is_awaited(pool)).cloned());
+        node.spec.pools.retain(|pool, _| awaited.contains(pool));
+        let leaving = awaited.iter().find_map(|pool| departure::obstacle(&node, pool));
         match unready(&node) {
             Some((why, true)) if began.elapsed() > REFUSED_FOR => bail!("{why}"),
-            left => Ok(left.map_or(Poll::Done(()), |(why, _)| Poll::Left(why))),
+            left => Ok(leaving.or(left.map(|(why, _)| why)).map_or(Poll::Done(()), Poll::Left)),
         }
     };
     options.wait.until("its pools run on their disks", poll).await
