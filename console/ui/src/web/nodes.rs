@@ -84,7 +84,11 @@ pub(super) fn one(state: &State, query: &Query) -> Page {
                 a.button href=(link("volumes", &[("node", name)])) { "Its volumes" }
                 (action("Add a disk", "add-disk", name))
                 @if !node.observed.vacant_disks.is_empty() { (action("Add all blank disks", "add-blank-disks", name)) }
-                @if !Mistyped::all(node).is_empty() { (action("Remove a disk or pool", "remove-disk", name)) }
+                @if !node.spec.pools.is_empty() {
+                    (action("Replace a disk", "replace-disk", name))
+                    (action("Remove a disk", "retire-disk", name))
+                }
+                @if !Mistyped::all(node).is_empty() { (action("Remove a mistyped entry", "remove-disk", name)) }
                 (action("Drain", "drain", name))
                 @if !node.drains.is_empty() { (action("End the drain", "undrain", name)) }
             }

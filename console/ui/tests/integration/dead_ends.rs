@@ -137,6 +137,27 @@ fn a_disk_becomes_a_pool_of_its_own_unless_the_form_names_one() {
 }
 
 #[test]
+fn a_disk_is_replaced_or_removed_once_it_is_chosen_and_confirmed() {
+    let site = Site::start(None);
+    site.load([]);
+    site.get("node?name=n1").has(200, &["do=replace-disk", "do=retire-disk"]);
+    for (action, form, command) in [
+        ("replace-disk", "disk=/new", "replace n1 --wait -- /d /new"),
+        ("replace-disk", "disk=/new&recreate-pool=on", "replace n1 --recreate-pool --wait -- /d /new"),
+        ("retire-disk", "", "remove n1 --wait -- /d"),
+    ] {
+        site.get(&format!("action?do={action}&on=n1")).has(200, &["/d of pool p"]);
+        site.act(action, "n1", &format!("old=/other&{form}&confirm=n1")).has(422, &["Choose one"]);
+        site.act(action, "n1", &format!("old=/d&{form}")).has(422, &[r#"data-field="confirm""#]);
+        assert_eq!(
+            site.preview(action, "n1", &format!("old=/d&{form}")),
+            format!("kubectl basalt disk {command}")
+        );
+    }
+    assert!(site.commands.lock().unwrap().is_empty());
+}
+
+#[test]
 fn only_what_never_came_to_be_is_offered_for_removal() {
     let site = Site::start(None);
     site.load([]);

@@ -142,6 +142,8 @@ impl Input<'_> {
             }
             ("add-disk", Subject::Node(it)) => node::add_disk(self, it)?,
             ("add-blank-disks", Subject::Node(it)) => node::add_blank_disks(self, it)?,
+            ("replace-disk", Subject::Node(it)) => node::replace_disk(self, it)?,
+            ("retire-disk", Subject::Node(it)) => node::retire_disk(self, it)?,
             ("remove-disk", Subject::Node(it)) => return Mistyped::of(self, it).map(Change::Mistyped),
             ("create-claim", _) => return creation::NewClaim::of(self).map(Change::Claim),
             ("create", _) => {

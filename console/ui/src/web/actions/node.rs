@@ -32,6 +32,25 @@ pub(super) fn add_blank_disks(input: &Input<'_>, node: &Node) -> Result<Request,
     ))
 }
 
+pub(super) fn replace_disk(input: &Input<'_>, node: &Node) -> Result<Request, ActionError> {
+    let (old, new) = (old_disk(input, node)?, new_disk(input, node)?);
+    input.confirm()?;
+    let (name, recreate) = (node.name.as_str(), input.switch("--recreate-pool"));
+    Ok(Request::plugin(&["disk", "replace", name, recreate, "--wait", "--", old, new.as_str()], &[]))
+}
+
+pub(super) fn retire_disk(input: &Input<'_>, node: &Node) -> Result<Request, ActionError> {
+    let old = old_disk(input, node)?;
+    input.confirm()?;
+    Ok(Request::plugin(&["disk", "remove", node.name.as_str(), "--wait", "--", old], &[]))
+}
+
+/// Returns the disk of a pool that the form has chosen.
+fn old_disk<'a>(input: &Input<'_>, node: &'a Node) -> Result<&'a str, ActionError> {
+    let mut all = node.spec.pools.values().flat_map(|pool| &pool.disks).map(DiskPath::as_str);
+    all.find(|disk| *disk == input.form.get("old")).ok_or(ActionError::NoChoice)
+}
+
 /// Returns the form's disk, unless a pool or cache of the node has it.
 fn new_disk(input: &Input<'_>, node: &Node) -> Result<DiskPath, ActionError> {
     let path: DiskPath = input.parsed("disk")?;

@@ -133,9 +133,8 @@ impl<'a> Subject<'a> {
             return what.split(key).map(|_| Self::Removable(what, key));
         }
         match action {
-            "drain" | "undrain" | "add-disk" | "add-blank-disks" | "remove-disk" => {
-                state.records.node(key).map(Self::Node)
-            }
+            "drain" | "undrain" | "add-disk" | "add-blank-disks" | "replace-disk" | "retire-disk"
+            | "remove-disk" => state.records.node(key).map(Self::Node),
             "edit-schedule" | "delete-schedule" => {
                 state.objects.schedules.get(key).next().map(Self::Schedule)
             }

@@ -40,6 +40,8 @@ pub(super) fn change(context: &Context<'_>, action: &str, node: &Node) -> Form {
             let fields = fields.choice("entry", "Remove", all, &first);
             Form::new(format!("Remove a disk or pool from {title}"), explanation, fields, "Remove")
         }
+        "replace-disk" => replace_disk(context, node),
+        "retire-disk" => retire_disk(context, node),
         "add-blank-disks" => add_blank_disks(context, node),
         _ => {
             let explanation = html! {
@@ -74,4 +76,42 @@ fn add_blank_disks(Context { fields, title, .. }: &Context<'_>, node: &Node) -> 
         (fields.confirm(title))
     };
     Form::new(format!("Add all blank disks to {title}"), explanation, fields, "Add the disks")
+}
+
+fn replace_disk(Context { fields, title, .. }: &Context<'_>, node: &Node) -> Form {
+    let explanation = html! {
+        "The data of a disk that works moves first, so keep that disk attached until this action has ended. \
+         The replicas on a dead one are rebuilt. No volume's only copy is given up."
+    };
+    let recreate = "If it cannot leave alone, empty its pool and reformat the pool's other disks";
+    let fields = html! {
+        (fields.menu("old", "Disk that is to leave", disks(node), ""))
+        (fields.text("disk", "Blank disk, by a name that survives a reboot: /dev/disk/by-id/…", "", true))
+        (fields.tick("recreate-pool", "on", recreate, false))
+        (fields.confirm(title))
+    };
+    Form::new(format!("Replace a disk of {title}"), explanation, fields, "Replace the disk")
+}
+
+fn retire_disk(Context { fields, title, .. }: &Context<'_>, node: &Node) -> Form {
+    let explanation = html! {
+        "The disk's data moves to the other disks of its pool. A pool's only disk is drained, and takes the \
+         pool with it. Keep the disk attached until this action has ended."
+    };
+    let fields = html! {
+        (fields.menu("old", "Disk that is to leave", disks(node), ""))
+        (fields.confirm(title))
+    };
+    Form::new(format!("Remove a disk from {title}"), explanation, fields, "Remove the disk")
+}
+
+/// Returns the disks of all pools as the options of a menu. It begins with none, so that the user chooses.
+fn disks(node: &Node) -> Vec<(String, String)> {
+    let all = node.spec.pools.iter().flat_map(|(pool, spec)| spec.disks.iter().map(move |path| (pool, path)));
+    let options = all.map(|(pool, path)| {
+        let seen = node.observed.pools.get(pool).and_then(|seen| seen.disks.get(path));
+        let health = seen.map_or("Unknown".to_owned(), |disk| format!("{:?}", disk.health));
+        (path.to_string(), format!("{path} of pool {pool}: {health}"))
+    });
+    [(String::new(), "Choose a disk".to_owned())].into_iter().chain(options).collect()
 }
