@@ -298,6 +298,24 @@ def test_without_guards_a_vfio_user_guest_holds_a_running_node_back() -> None:
     assert obstacle("Offline") is None
 
 
+@pytest.mark.parametrize(
+    ("named", "new", "words"),
+    [
+        (["/a", "/b"], None, "disk remove --wait --timeout=0s -- n /b"),
+        (["/a", "/b"], "/c", "disk replace --recreate-pool --wait --timeout=0s -- n /b /c"),
+        (["/a"], None, "disk remove --wait --timeout=0s -- n /b"),
+    ],
+)
+def test_a_later_disk_leaves_without_a_drain_and_a_second_run_waits_for_it(named, new, words):
+    item = {"metadata": {"name": "n"}, "spec": {"pools": [{"name": "p", "disks": named}]}}
+    known = {"name": "p", "id": POOL, "provisionedBytes": 1, "health": "Online"}
+    known |= {"disks": [{"path": it} for it in named], "problem": {"reason": "DiskLeaving"}}
+    kube, asked = Canned({STORAGE_NODES: item}, pools=[], new_disk=new), []
+    kube.basalt = lambda *words, **_: asked.append(" ".join(words)) or {"nodes": [{"pools": [known]}]}
+    kube_remove.remove_disk(kube, {"status": {"featureLevel": 21}}, "n", "/b")
+    assert (asked, kube.commands, kube.warnings) == (["nodes n", words], [], [])
+
+
 def test_a_disk_s_removal_wipes_only_the_pool_that_it_has_emptied_and_no_trash_unasked(monkeypatch):
     pool = {"name": "p", "disks": ["/a", "/moved", "/leaving"]}
     item = {"metadata": {"name": "n", "generation": 1, "annotations": {}}, "spec": {"pools": [pool]}}

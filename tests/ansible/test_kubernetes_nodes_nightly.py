@@ -316,7 +316,8 @@ def test_a_wipe_leaves_blank_disks_and_spares_foreign_data(nodes):
     assert nodes.playbook("uninstall", inventory, variables={"basalt_confirm_wipe": "basalt"}).changed == 0
 
 
-GROWN = {"node-1": [FIRST], "node-2": [FIRST], "node-3": [FIRST, SECOND]}
+# SECOND is the first disk of its pool, so its removal makes the pool again.
+GROWN = {"node-1": [FIRST], "node-2": [FIRST], "node-3": [SECOND, FIRST]}
 
 
 def test_images_come_from_a_registry_with_a_login_and_a_node_is_added(nodes, registry):

@@ -16,7 +16,8 @@ from ansible_collections.basalt.storage.plugins.module_utils.kube_health import 
     pod_obstacle,
 )
 from ansible_collections.basalt.storage.plugins.module_utils.kube_members import MOVE, plan_move
-from ansible_collections.basalt.storage.plugins.module_utils.kube_spec import grown, successor
+from ansible_collections.basalt.storage.plugins.module_utils.kube_spec import grown
+from ansible_collections.basalt.storage.plugins.module_utils.pool_names import successor
 from ansible_collections.basalt.storage.plugins.modules.kube_release import unnamed
 
 

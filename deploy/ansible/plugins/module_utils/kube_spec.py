@@ -90,12 +90,6 @@ def grown(spec: Json, node: Json) -> tuple[Json, list[str]]:
     return spec, [disk for pool in own for disk in pool["disks"] if disk not in named]
 
 
-def successor(pool: Json, disk: str, inventory: list[Json]) -> str | None:
-    """Returns the disk that the inventory has in place of one of a pool's disks."""
-    named: list[str] = next((it["disks"] for it in inventory if it["name"] == pool["name"]), [])
-    return None if disk in named else next((it for it in named if it not in pool["disks"]), None)
-
-
 def with_disks(pools: list[Json], name: str, disks: list[str]) -> list[Json]:
     """Returns the pools with other disks in one of them. A pool without disks is left out."""
     changed = [{**pool, "disks": disks} if pool["name"] == name else pool for pool in pools]

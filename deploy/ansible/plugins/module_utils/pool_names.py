@@ -39,6 +39,12 @@ def named_pools(inventory: list[Json], present: list[Json]) -> list[Json]:
     return [*named, *made.values()]
 
 
+def successor(pool: Json, disk: str, inventory: list[Json]) -> str | None:
+    """Returns the disk that the inventory has in place of one of a pool's disks."""
+    named: list[str] = next((it["disks"] for it in inventory if it["name"] == pool["name"]), [])
+    return None if disk in named else next((it for it in named if it not in pool["disks"]), None)
+
+
 def free_name(taken: set[str]) -> str:
     numbered = (f"disk-{number}" for number in count(2))
     return next(name for name in numbered if name not in taken) if taken else "default"

@@ -7,7 +7,7 @@ module: kube_remove
 short_description: Move the data off a storage node or a disk, and take it out of Basalt
 description:
   - Part of the role C(kubernetes). A node's member of the control plane moves too.
-  - A pool cannot lose one disk. It is emptied, and made again of its other disks, which are wiped for that.
+  - A pool that cannot do without the disk is emptied, and made again of its other disks, which are wiped.
 author: The Basalt authors
 extends_documentation_fragment: [basalt.storage.kube]
 options:
@@ -17,6 +17,9 @@ options:
     required: true
   disk:
     description: Path of the disk. Without it, the whole node is removed.
+    type: str
+  new_disk:
+    description: Blank disk that replaces O(disk).
     type: str
   disks_are_lost:
     description: Whether a node that is not connected, or a pool that is not online, is declared lost.
@@ -44,8 +47,9 @@ RETURN = ""
 
 import json
 
-from ..module_utils import kube_members, release_0_3
+from ..module_utils import departures, kube_members, release_0_3
 from ..module_utils.kube import (
+    COMMAND_SECONDS,
     STORAGE_LABEL,
     STORAGE_NODES,
     Json,
@@ -61,8 +65,8 @@ from ..module_utils.kube import (
 )
 from ..module_utils.kube_health import node_obstacle
 from ..module_utils.kube_pods import wipe
-from ..module_utils.kube_spec import POOL_OPTIONS, REMAKE, successor, with_disks
-from ..module_utils.pool_names import named_pools
+from ..module_utils.kube_spec import POOL_OPTIONS, REMAKE, with_disks
+from ..module_utils.pool_names import named_pools, successor
 
 # Time after which a drain that cannot move something counts as failed.
 BLOCKED_SECONDS = 60
@@ -187,18 +191,26 @@ def remove_disk(kube: Kube, cluster: Json, name: str, disk: str) -> None:
         remake(kube, cluster, item)
         item = read(kube, name)
     pool = next((it for it in item["spec"].get("pools", []) if disk in it["disks"]), None)
+    level = cluster.get("status", {}).get("featureLevel", 0)
+    reported = kube.basalt("nodes", name)["nodes"][0]["pools"]
     if not pool:
-        kube.warn(f"{name} has no disk {disk}.")
+        if departures.is_leaving(reported, level):
+            depart(kube, name, disk, None)
+        else:
+            kube.warn(f"{name} has no disk {disk}.")
         return
-    new = successor(pool, disk, named_pools(kube.params["pools"], item["spec"]["pools"]))
+    inventory = named_pools(kube.params["pools"], item["spec"]["pools"])
+    new = kube.params.get("new_disk") or successor(pool, disk, inventory)
     disks = [new if new and it == disk else it for it in pool["disks"] if new or it != disk]
-    known = next(
-        (it for it in kube.basalt("nodes", name)["nodes"][0]["pools"] if it["name"] == pool["name"]), None
-    )
+    known = next((it for it in reported if it["name"] == pool["name"]), None)
     state: Json = next((it for it in (known or {}).get("disks", []) if it["path"] == disk), {})
     holds_data = bool(known and known["provisionedBytes"])
     is_refused = (state.get("problem") or {}).get("reason") in REFUSALS
     never_joined = is_refused or not (holds_data or (known and known["id"]))
+    if known and not never_joined and departures.leaves_alone(known, disk, level):
+        kube.change(f"disks of pool {pool['name']} of {name}", pool["disks"], disks)
+        depart(kube, name, disk, new)
+        return
     is_faulted = bool(known and known["health"] == "Faulted")
     is_lost = is_faulted and kube.params["disks_are_lost"]
     discards_trash = is_lost or kube.params["destroys_trash"]
@@ -225,6 +237,12 @@ def remove_disk(kube: Kube, cluster: Json, name: str, disk: str) -> None:
             remake(kube, cluster, read(kube, name))
     if not kube.check_mode:
         until_settled(kube, name, pool["name"])
+
+
+def depart(kube: Kube, node: str, disk: str, new: str | None) -> None:
+    """Has a disk leave a pool that stays, and waits for that."""
+    words = departures.command(node, disk, new, kube.timeout, kube.check_mode)
+    kube.basalt(*words, seconds=kube.timeout + COMMAND_SECONDS)
 
 
 def read(kube: Kube, name: str) -> Json:
@@ -327,6 +345,7 @@ def main() -> None:
     arguments = {
         "node": {"type": "str", "required": True},
         "disk": {"type": "str"},
+        "new_disk": {"type": "str"},
         "disks_are_lost": {"type": "bool", "default": False},
         "destroys_trash": {"type": "bool", "default": False},
         "pools": {"type": "list", "elements": "dict", "default": [], "options": POOL_OPTIONS},

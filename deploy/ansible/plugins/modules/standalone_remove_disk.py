@@ -7,8 +7,8 @@ DOCUMENTATION = r"""
 module: standalone_remove_disk
 short_description: Take a disk out of its pool
 description:
-  - A pool cannot shrink, so it is drained and removed. Its other disks are then wiped and become a new pool
-    of the same name.
+  - A pool that cannot do without the disk is drained and removed. Its other disks are then wiped and become
+    a new pool of the same name.
   - Only the role C(standalone) uses this module, and its options may change.
 options:
   name:
@@ -19,6 +19,14 @@ options:
     description: The disk, as the pool names it.
     type: str
     required: true
+  new_disk:
+    description: Blank disk that replaces O(disk).
+    type: str
+  pools:
+    description: The node's pools in the inventory. A new disk that they have in place of O(disk) replaces it.
+    type: list
+    elements: dict
+    default: []
   disks_are_lost:
     description: Whether a pool that is not online is declared lost.
     type: bool
@@ -42,6 +50,8 @@ import json
 import os
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.basalt.storage.plugins.module_utils import departures
+from ansible_collections.basalt.storage.plugins.module_utils.pool_names import named_pools, successor
 from ansible_collections.basalt.storage.plugins.module_utils.standalone import (
     RECORDS,
     BasaltError,
@@ -64,6 +74,8 @@ from ansible_collections.basalt.storage.plugins.module_utils.standalone_drain im
 OPTIONS: dict[str, Json] = {
     "name": {"type": "str", "required": True},
     "disk": {"type": "str", "required": True},
+    "new_disk": {"type": "str"},
+    "pools": {"type": "list", "elements": "dict", "default": []},
     "disks_are_lost": {"type": "bool", "default": False},
     "destroys_trash": {"type": "bool", "default": False},
     "timeout": {"type": "int", "required": True},
@@ -80,6 +92,10 @@ def converge(params: Json, check_mode: bool) -> Json:
     record = json.loads(read(RECORD) or "null")
     if record and record["disk"] != disk:
         raise BasaltError(f"the removal of {record['disk']} was interrupted: run it again first")
+    if not record and (words := departure(node, pool, params, check_mode)):
+        answer = ask(*words)
+        diff = {side: {it["name"]: it[side] for it in answer["pools"]} for side in ("before", "after")}
+        return {"changed": answer["changed"], "diff": diff}
     if not pool and not record:
         return {"changed": False, "warnings": check_spelling(disk, node)}
     if pool and pool["health"] == "Faulted" and not params["disks_are_lost"]:
@@ -114,6 +130,28 @@ def converge(params: Json, check_mode: bool) -> Json:
         set_pools(name, [*pools, {**record["spec"], "disks": staying}], *waiting(params["timeout"]))
     RECORD.unlink()
     return result
+
+
+def departure(node: Json, pool: Json | None, params: Json, check_mode: bool) -> list[str] | None:
+    """Returns the command for a replacement, or for a disk that leaves its pool alone."""
+    disk, level = params["disk"], ask("status")["cluster"]["featureLevel"]
+    present = {it["name"]: [one["path"] for one in it["disks"]] for it in node["pools"]}
+    if not pool:
+        new, is_due = None, departures.is_leaving(node["pools"], level)
+    else:
+        inventory = named_pools(
+            params["pools"], [{"name": name, "disks": it} for name, it in present.items()]
+        )
+        new = params["new_disk"] or successor({**pool, "disks": present[pool["name"]]}, disk, inventory)
+        if params["new_disk"] and level < departures.LEVEL:
+            raise BasaltError(
+                f"basalt_new_disk needs feature level {departures.LEVEL}: name the disk in the inventory, and"
+                " run install with -e basalt_replace_disks=true"
+            )
+        is_due = (bool(new) and level >= departures.LEVEL) or departures.leaves_alone(pool, disk, level)
+    return (
+        departures.command(node["name"], disk, new, params["drain_timeout"], check_mode) if is_due else None
+    )
 
 
 def check_spelling(disk: str, node: Json) -> list[str]:

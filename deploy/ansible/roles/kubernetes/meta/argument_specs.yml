@@ -152,3 +152,6 @@ argument_specs:
         description: Path of the disk, as the StorageNode has it.
         type: str
         required: true
+      basalt_new_disk:
+        description: Blank disk that replaces it. The default is a new one in its place in the inventory.
+        type: str

@@ -18,6 +18,7 @@
     disks_are_lost: "{{ basalt_disks_are_lost }}"
     destroys_trash: "{{ basalt_confirm_wipe | string == basalt_cluster_name | string }}"
     disk: "{{ basalt_remove_disk }}"
+    new_disk: "{{ basalt_new_disk | default(omit, true) }}"
     pools: "{{ basalt_kubernetes_leaving.pools }}"
   run_once: true
   delegate_to: "{{ basalt_kube_host }}"

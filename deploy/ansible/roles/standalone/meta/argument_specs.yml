@@ -100,13 +100,16 @@ argument_specs:
         type: int
         default: 3600
   remove_disk:
-    short_description: Move a pool's data away, and make the pool again without one disk
+    short_description: Move the data off one disk, and remove or replace it
     options:
       basalt_remove_node: *remove_node
       basalt_remove_disk:
         description: The disk, as its pool names it.
         type: str
         default: ""
+      basalt_new_disk:
+        description: Blank disk that replaces it. The default is a new one in its place in the inventory.
+        type: str
       basalt_disks_are_lost: *disks_are_lost
       basalt_timeout: *timeout
       basalt_drain_timeout: *drain_timeout

@@ -14,10 +14,12 @@
 - name: Remove the disk
   when: inventory_hostname == basalt_remove_node
   block:
-    - name: Move the pool's data away, and make the pool again without the disk
+    - name: Move the data off the disk, and take it out
       basalt.storage.standalone_remove_disk:
         name: "{{ basalt_node_name }}"
         disk: "{{ basalt_remove_disk }}"
+        new_disk: "{{ basalt_new_disk | default(omit, true) }}"
+        pools: "{{ basalt_pools }}"
         disks_are_lost: "{{ basalt_disks_are_lost }}"
         destroys_trash: "{{ basalt_wipes }}"
         timeout: "{{ basalt_timeout }}"
