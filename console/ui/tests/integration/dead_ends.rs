@@ -112,6 +112,52 @@ fn an_untouched_replica_count_does_not_undo_a_change() {
 }
 
 #[test]
+fn a_disk_becomes_a_pool_of_its_own_unless_the_form_names_one() {
+    let site = Site::start(None);
+    site.load([]);
+    let untouched = site.fill("add-disk", "n1", &[("disk", "/new")]);
+    assert_eq!(site.preview("add-disk", "n1", &untouched), "kubectl basalt disk add n1 -- /new");
+    assert_eq!(
+        site.preview("add-disk", "n1", "disk=/new&pool=p"),
+        "kubectl basalt disk add n1 --pool=p -- /new"
+    );
+
+    assert!(!site.get("node?name=n1").body.contains("add-blank-disks"));
+    let mut node = crate::site::node();
+    let disk = basalt_model::VacantDisk { model: "<Fast>".to_owned(), ..Default::default() };
+    node.observed.vacant_disks.insert("/blank".parse().unwrap(), disk);
+    site.monitor.apply(Event::Node(Box::new(node)));
+    site.get("node?name=n1").has(200, &["do=add-blank-disks"]);
+    site.get("action?do=add-blank-disks&on=n1").has(200, &["/blank", "&lt;Fast&gt;"]);
+    site.act("add-blank-disks", "n1", "model=").has(422, &["confirm"]);
+    assert_eq!(
+        site.preview("add-blank-disks", "n1", "model=a"),
+        "kubectl basalt disk add n1 --blank --model=a"
+    );
+}
+
+#[test]
+fn a_disk_is_replaced_or_removed_once_it_is_chosen_and_confirmed() {
+    let site = Site::start(None);
+    site.load([]);
+    site.get("node?name=n1").has(200, &["do=replace-disk", "do=retire-disk"]);
+    for (action, form, command) in [
+        ("replace-disk", "disk=/new", "replace n1 --wait -- /d /new"),
+        ("replace-disk", "disk=/new&recreate-pool=on", "replace n1 --recreate-pool --wait -- /d /new"),
+        ("retire-disk", "", "remove n1 --wait -- /d"),
+    ] {
+        site.get(&format!("action?do={action}&on=n1")).has(200, &["/d of pool p"]);
+        site.act(action, "n1", &format!("old=/other&{form}&confirm=n1")).has(422, &["Choose one"]);
+        site.act(action, "n1", &format!("old=/d&{form}")).has(422, &[r#"data-field="confirm""#]);
+        assert_eq!(
+            site.preview(action, "n1", &format!("old=/d&{form}")),
+            format!("kubectl basalt disk {command}")
+        );
+    }
+    assert!(site.commands.lock().unwrap().is_empty());
+}
+
+#[test]
 fn only_what_never_came_to_be_is_offered_for_removal() {
     let site = Site::start(None);
     site.load([]);
