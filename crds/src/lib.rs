@@ -29,6 +29,7 @@ mod object_name;
 pub mod pages;
 pub mod pods;
 pub mod quiesce;
+pub mod quota;
 mod release_0_3;
 pub mod replication;
 pub mod restore;

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::firewall::Firewall;
 use crate::nodes::{NodeRules, Replacement};
 use crate::pods::{Pods, is_default};
+use crate::quota::Quotas;
 use crate::replication::ReplicationDefaults;
 use crate::{Condition, Retention};
 
@@ -99,6 +100,10 @@ pub struct StorageClusterSpec {
     #[x_kube(validation = Rule::new("string(self).matches('^(0|([0-9]+[wdhms])+)$')").message(
         "spec.trashRetention must be a number with w, d, h, m or s, for example 24h, or 0 to keep nothing"))]
     pub trash_retention: Option<Retention>,
+
+    /// Quotas of namespaces, which count replicas and snapshots. `kubectl basalt quota` edits this field.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub quotas: Quotas,
 
     /// Default rules for repairing replicas, for volumes that set none.
     #[serde(default, skip_serializing_if = "Option::is_none")]

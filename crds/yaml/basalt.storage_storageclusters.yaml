@@ -644,6 +644,31 @@ spec:
                         type: object
                     type: object
                 type: object
+              quotas:
+                description: >-
+                  Quotas of namespaces, which count replicas and snapshots. `kubectl basalt
+                  quota` edits this field.
+                properties:
+                  default:
+                    description: "Quota of each namespace that has none of its own, for example 500Gi. Absent: no limit."
+                    minimum: 0.0
+                    nullable: true
+                    pattern: ^(0|[1-9][0-9]{0,6}([.][0-9]{1,3})?[MGT]i?|[1-9][0-9]{0,3}Pi?)$
+                    x-kubernetes-int-or-string: true
+                  namespaces:
+                    additionalProperties:
+                      minimum: 0.0
+                      pattern: ^(0|[1-9][0-9]{0,6}([.][0-9]{1,3})?[MGT]i?|[1-9][0-9]{0,3}Pi?)$
+                      x-kubernetes-int-or-string: true
+                    description: "Quotas by the name of the namespace, for example `{shop: 2Ti}`; 0 allows nothing new."
+                    maxProperties: 4096
+                    type: object
+                    x-kubernetes-validations:
+                    - message: >-
+                        spec.quotas.namespaces must have the names of namespaces as its keys, for
+                        example shop
+                      rule: self.all(key, key.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$'))
+                type: object
               replication:
                 description: Default rules for repairing replicas, for volumes that set none.
                 nullable: true

@@ -154,6 +154,10 @@ impl Client {
                 let message = api::SetTrashRetentionRequest { context, retention_ms: retention.0 };
                 call!(self, control.set_trash_retention, message).revision
             }
+            Mutation::SetQuotas { quotas } => {
+                let quotas = Some(wire::quota::encode(quotas));
+                call!(self, control.set_quotas, api::SetQuotasRequest { context, quotas }).revision
+            }
             Mutation::AddMember { id, peer_address, api_address } => {
                 let (id, peer_address, api_address) = (id.get(), peer_address.clone(), api_address.clone());
                 let message = proto::AddMemberRequest { request_id, id, peer_address, api_address };

@@ -16,6 +16,7 @@ mod error;
 mod keys;
 mod members;
 mod pages;
+mod quotas;
 mod recovery;
 mod retry;
 mod snapshots;

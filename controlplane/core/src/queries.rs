@@ -34,6 +34,7 @@ impl<D: Disk> Member<D> {
             }
             Read::Space(page) => self.list_space(page),
             Read::SpaceById(id) => ReadResult::Space { items: self.state.space_of(*id), next: None },
+            Read::Quotas => ReadResult::Quotas(self.state.quotas().clone()),
             Read::Balance => ReadResult::Balance(self.state.balance()),
             Read::State => ReadResult::State(Arc::new(self.state.clone())),
             Read::Cluster => ReadResult::Cluster(self.cluster_view()),

@@ -210,6 +210,11 @@ pub enum Body {
         /// Time; 0: data is deleted at once.
         retention: RunningTime,
     },
+    /// Replaces the quotas of all namespaces.
+    SetQuotas {
+        /// The quotas.
+        quotas: crate::Quotas,
+    },
     /// Hands the target of a volume over to another in-sync replica.
     MoveTarget {
         /// Name of the volume.
@@ -323,6 +328,7 @@ impl Body {
             Body::SetCordon { cordon: Some(cordon), .. } if cordon.policy == DrainPolicy::AcceptOutage => {
                 FeatureLevel::DEFAULT_REPLICAS
             }
+            Body::SetQuotas { .. } => FeatureLevel::QUOTAS,
             Body::RenameNode { .. } => FeatureLevel::RENAME,
             _ => old_levels::FIRST,
         }

@@ -82,6 +82,7 @@ impl Default for Snapshot {
             replication: None,
             key: None,
             import: None,
+            account: None,
             policy: VolumePolicy::default(),
             integrity: None,
             epoch: Epoch::default(),

@@ -9,6 +9,7 @@ use crate::ids::{ClusterId, Incarnation, MemberId, NodeName, RequestId, Revision
 use crate::keys::Keys;
 use crate::nodes::{Cordon, Node, Nodes};
 use crate::placement::{Balance, Policies};
+use crate::quota::Quotas;
 use crate::state::{Member, RequestRecord, State};
 use crate::tables::Table;
 use crate::trash::{DroppedReplicas, Trash};
@@ -133,6 +134,8 @@ pub(crate) struct Stored {
     balance: Balance,
     #[serde(default)]
     keys: Keys,
+    #[serde(default)]
+    quotas: Quotas,
 }
 
 impl From<Stored> for State {
@@ -153,6 +156,7 @@ impl From<Stored> for State {
             dropped: stored.dropped,
             policies: Policies::restore(stored.repair, stored.balance),
             keys: stored.keys,
+            quotas: stored.quotas,
             expiry: requests.iter().map(|(id, record)| (record.revision, id.clone())).collect(),
             requests,
         }

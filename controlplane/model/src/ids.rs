@@ -141,6 +141,11 @@ string_id!(
     PoolName, "pool name", max 63, "lower-case letters, digits, '-' and '.'", is_dns_subdomain
 );
 string_id!(
+    /// The name of a Kubernetes namespace, which is an RFC 1123 label.
+    NamespaceName, "namespace name", max 63, "lower-case letters, digits and '-'",
+    |value| !value.contains('.') && is_dns_subdomain(value)
+);
+string_id!(
     /// The UID of the Kubernetes object that stands for a node or volume.
     ObjectUid, "object UID", max 128, "visible ASCII characters", is_visible_ascii
 );

@@ -42,6 +42,7 @@ mod news;
 mod nodes;
 mod old_levels;
 mod placement;
+mod quota;
 mod refusal_kind;
 
 pub use apply::RenameRefusal;
@@ -59,6 +60,7 @@ pub use command::{
     RevertVolume,
 };
 pub use compose::{Composed, place};
+pub use data::Account;
 pub use data::{
     AllowedHosts, AnaState, Attachment, AttachmentChange, AttachmentRefusal, Attachments, Damage, Dataset,
     Import, ImportRefusal, ImportRequest, ImportSnapshot, Integrity, IntegrityState, KeepReservation,
@@ -69,6 +71,7 @@ pub use data::{
     former_name,
 };
 pub use desired::SentStates;
+pub use ids::NamespaceName;
 pub use ids::{
     BootId, Bytes, ClusterId, DiskId, DiskPath, Epoch, HostId, HostNqn, Incarnation, InstanceId, InvalidName,
     MemberId, NodeName, ObjectUid, PoolId, PoolName, RequestId, Revision, RunningTime, SnapshotName,
@@ -88,6 +91,7 @@ pub use placement::{
     BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, PoolIndex,
     RebalanceView,
 };
+pub use quota::{NamespaceUse, QuotaRefusal, Quotas};
 pub use refusal::Refusal;
 pub use refusal_kind::RefusalKind;
 pub use report::Report;

@@ -165,6 +165,11 @@ pub enum Mutation {
         /// Time; 0: data is deleted at once.
         retention: RunningTime,
     },
+    /// Replaces the quotas of all namespaces.
+    SetQuotas {
+        /// The quotas.
+        quotas: crate::Quotas,
+    },
     /// Hands the target of a volume over to another in-sync replica.
     MoveTarget {
         /// Name of the volume.
@@ -276,6 +281,7 @@ impl Mutation {
             Self::ReleaseSnapshot { .. } => "release_snapshot",
             Self::PurgeTrash { .. } => "purge_trash",
             Self::SetRetention { .. } => "set_retention",
+            Self::SetQuotas { .. } => "set_quotas",
             Self::ScrubVolume { .. } => "scrub_volume",
             Self::MoveTarget { .. } => "move_target",
             Self::AcceptLoss { .. } => "accept_loss",

@@ -133,6 +133,9 @@ pub enum Refusal {
     /// Refusal to rename a node.
     #[error(transparent)]
     Rename(#[from] crate::RenameRefusal),
+    /// Refusal because of a quota.
+    #[error(transparent)]
+    Quota(#[from] crate::QuotaRefusal),
     /// Refusal about a revert.
     #[error(transparent)]
     Revert(#[from] crate::RevertRefusal),
@@ -462,6 +465,7 @@ impl Refusal {
             Refusal::Replica(refusal) => refusal.kind(),
             Refusal::Balance(refusal) => refusal.kind(),
             Refusal::Cache(refusal) => refusal.kind(),
+            Refusal::Quota(refusal) => refusal.kind(),
             Refusal::Revert(refusal) => refusal.kind(),
             Refusal::Import(refusal) => refusal.kind(),
             Refusal::Key(refusal) => refusal.kind(),

@@ -13,6 +13,8 @@ pub enum RefusalKind {
     Precondition,
     /// Lack of room.
     Exhausted,
+    /// Quota of a namespace that does not allow it.
+    Quota,
     /// Lack of a pool in service; there may be one later.
     NoPool,
     /// Topology that selects none of the pools.

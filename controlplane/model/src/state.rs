@@ -13,6 +13,7 @@ use crate::keys::{Key, Keys};
 use crate::nodes::{CommittedSpace, Cordon, Node, Nodes, Placement, Room, Tombstone};
 use crate::old_levels::{self, OldRule};
 use crate::placement::{Policies, Pools};
+use crate::quota::Quotas;
 use crate::refusal::Refusal;
 use crate::tables::Table;
 use crate::trash::{DroppedReplicas, Trash};
@@ -49,6 +50,8 @@ pub struct State {
     pub(crate) policies: Policies,
     #[serde(skip_serializing_if = "Keys::is_empty")]
     pub(crate) keys: Keys,
+    #[serde(skip_serializing_if = "Quotas::is_empty")]
+    pub(crate) quotas: Quotas,
     pub(crate) requests: BTreeMap<RequestId, RequestRecord>,
     /// Index of the requests by revision.
     #[serde(skip)]
@@ -79,7 +82,7 @@ pub struct Outcome {
 /// Change to the state.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
-    /// Change of the identity, incarnation, feature level, repair policy or retention.
+    /// Change of the identity, incarnation, feature level, repair policy, retention or quotas.
     Cluster,
     /// Member that was added or changed.
     Member(MemberId),
@@ -153,6 +156,7 @@ impl State {
             dropped: DroppedReplicas::default(),
             policies: Policies::default(),
             keys: Keys::default(),
+            quotas: Quotas::default(),
             requests: BTreeMap::new(),
             expiry: BTreeMap::new(),
         }

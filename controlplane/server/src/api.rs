@@ -93,6 +93,8 @@ impl ControlPlane for ControlPlaneService {
     delegate!(list_cordons, ListCordonsRequest, ListCordonsResponse, reads::list_cordons);
     delegate!(plan_rebalance, PlanRebalanceRequest, PlanRebalanceResponse, crate::balance::plan);
     delegate!(get_balance, GetBalanceRequest, GetBalanceResponse, crate::balance::get);
+    delegate!(get_quotas, GetQuotasRequest, GetQuotasResponse, crate::quotas::get);
+    delegate!(list_namespaces, ListNamespacesRequest, ListNamespacesResponse, crate::quotas::list);
     delegate!(list_keys, ListKeysRequest, ListKeysResponse, crate::keys::list);
     delegate!(supply_keys, SupplyKeysRequest, SupplyKeysResponse, crate::keys::supply);
     delegate!(list_changes, ListChangesRequest, ListChangesResponse, crate::calls::list_changes);
@@ -318,6 +320,11 @@ impl ControlPlane for ControlPlaneService {
 
     change!(set_trash_retention, SetTrashRetentionRequest, SetTrashRetentionResponse, |message, _| {
         Mutation::SetRetention { retention: RunningTime(message.retention_ms) }
+    });
+
+    change!(set_quotas, SetQuotasRequest, SetQuotasResponse, |message, _| {
+        let quotas = wire::quota::decode(field("quotas", message.quotas.as_ref())?);
+        Mutation::SetQuotas { quotas: quotas.map_err(|error| errors::invalid(&error))? }
     });
 
     type WatchStream = ReceiverStream<Result<api::WatchResponse, Status>>;

@@ -156,6 +156,9 @@ fn object(mutation: &Mutation) -> String {
         Mutation::PurgeTrash { id: Some(id) } => format!("trash entry {id}"),
         Mutation::PurgeTrash { id: None } => "the whole trash".to_owned(),
         Mutation::SetRetention { retention } => format!("the trash, kept for {} ms", retention.0),
+        Mutation::SetQuotas { quotas } => {
+            format!("the quotas, {} of them for one namespace", quotas.namespaces.len())
+        }
         Mutation::SetCordon { node, cordon } => format!("node {node}, {}", on_or_off(cordon.is_some())),
         Mutation::SetDrain { node, drain, active } => match drain {
             Drain::Targets => format!("targets of node {node}, {}", on_or_off(*active)),

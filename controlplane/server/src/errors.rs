@@ -74,7 +74,7 @@ fn refusal_status(refusal: &Refusal) -> Status {
         (_, RefusalKind::Conflict) => (Code::AlreadyExists, Reason::Conflict),
         (_, RefusalKind::Invalid) => (Code::InvalidArgument, Reason::Invalid),
         (_, RefusalKind::Precondition) => (Code::FailedPrecondition, Reason::Precondition),
-        (_, RefusalKind::Exhausted | RefusalKind::NoMatch | RefusalKind::Closed) => {
+        (_, RefusalKind::Exhausted | RefusalKind::NoMatch | RefusalKind::Closed | RefusalKind::Quota) => {
             (Code::ResourceExhausted, Reason::Exhausted)
         }
         (_, RefusalKind::NoPool) => (Code::FailedPrecondition, Reason::NoPool),
@@ -83,6 +83,7 @@ fn refusal_status(refusal: &Refusal) -> Status {
         Refusal::OutOfRange { field, .. } => field.to_string(),
         _ if refusal.kind() == RefusalKind::NoMatch => Field::Topology.to_string(),
         _ if refusal.kind() == RefusalKind::Closed => Field::Unschedulable.to_string(),
+        _ if refusal.kind() == RefusalKind::Quota => basalt_model::QuotaRefusal::FIELD.to_owned(),
         _ => String::new(),
     };
     let detail = ErrorDetail { reason: reason.into(), field, ..ErrorDetail::default() };

@@ -75,6 +75,7 @@ fn records(exposition: &mut Exposition, state: &State) {
     volume_phases(exposition, state);
     snapshots(exposition, state);
     orphans(exposition, state);
+    crate::quotas::add_gauges(exposition, state);
     let for_hosts: Vec<_> = state.volumes().values().filter(|volume| is_for_hosts(volume)).collect();
     volumes(exposition, &for_hosts);
     replicas(exposition, &for_hosts);
@@ -309,7 +310,7 @@ fn directory_bytes(path: &Path) -> u64 {
 
 /// Prometheus knows only floats; above 2^53 the last digits are lost.
 #[allow(clippy::cast_precision_loss, reason = "metrics are floats")]
-fn float(value: u64) -> f64 {
+pub(crate) fn float(value: u64) -> f64 {
     value as f64
 }
 

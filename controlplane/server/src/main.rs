@@ -25,6 +25,7 @@ mod node_wire;
 mod peer_wire;
 mod peers;
 mod problem_gauges;
+mod quotas;
 mod recovery;
 mod relay;
 mod run;

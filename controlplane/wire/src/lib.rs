@@ -12,6 +12,7 @@ pub mod cordon;
 pub mod import;
 pub mod keys;
 pub mod node;
+pub mod quota;
 pub mod recovery;
 pub mod replicas;
 pub mod revert;

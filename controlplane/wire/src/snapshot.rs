@@ -9,7 +9,7 @@ use super::volume::{
     encode_epoch, encode_identity, encode_observed, encode_placement, encode_state, tombstone_of,
 };
 use super::{
-    WireError, import, integrity, name, optional_name, optional_uuid, replicas, required, text, uuid,
+    WireError, import, integrity, name, optional_name, optional_uuid, quota, replicas, required, text, uuid,
 };
 
 /// Encodes a snapshot.
@@ -43,6 +43,7 @@ pub fn encode(snapshot: &Snapshot) -> api::Snapshot {
         modified_revision: snapshot.modified.0,
         key_id: text(snapshot.key.as_ref()),
         imported: snapshot.import.as_ref().map(import::encode),
+        account: snapshot.account.as_ref().map(quota::encode_account),
     }
 }
 
@@ -69,6 +70,7 @@ pub fn decode(snapshot: api::Snapshot) -> Result<Snapshot, WireError> {
         key: optional_uuid("key_id", &snapshot.key_id)?,
         taken_at: status.taken_at_ms.map(Timestamp),
         import: snapshot.imported.map(|import| import::decode(&import, policy.checksums)).transpose()?,
+        account: snapshot.account.as_ref().map(quota::decode_account).transpose()?,
         policy,
         integrity: status.integrity.map(integrity::decode).transpose()?,
         created_at: Timestamp(snapshot.created_at_ms),
@@ -90,6 +92,11 @@ mod tests {
         let id = VolumeId::from_random(1);
         Snapshot {
             key: Some(basalt_model::KeyId::from_random(3)),
+            account: Some(basalt_model::Account {
+                namespace: "shop".parse().unwrap(),
+                replicas: 2,
+                data: None,
+            }),
             id,
             name: "s1".parse().unwrap(),
             uid: Some("u".parse().unwrap()),

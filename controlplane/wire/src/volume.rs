@@ -181,6 +181,7 @@ pub fn encode_spec(spec: &VolumeSpec) -> api::VolumeSpec {
             preferred_node: text(spec.selector.preferred.as_ref()),
         }),
         reclaim_policy: encode_reclaim(spec.reclaim).into(),
+        namespace: text(spec.namespace.as_ref()),
         source_snapshot: text(spec.source.as_ref()),
         read_only: read_only.unwrap_or_default(),
         iscsi: iscsi.unwrap_or_default(),
@@ -209,6 +210,7 @@ pub fn decode_spec(spec: api::VolumeSpec) -> Result<VolumeSpec, WireError> {
             preferred: optional_name("spec.selector.preferred_node", &selector.preferred_node)?,
         },
         reclaim,
+        namespace: optional_name("spec.namespace", &spec.namespace)?,
         source: optional_name("spec.source_snapshot", &spec.source_snapshot)?,
         ..VolumeSpec::default().merged(policy.decode()?)
     })

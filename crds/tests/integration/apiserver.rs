@@ -76,6 +76,7 @@ fn definitions_examples_and_refusals() {
     wrong_volumes(&fixture);
     wrong_nodes(&fixture);
     sizes(&fixture);
+    quotas(&fixture);
     changes_before_the_volume_exists(&fixture);
     changes_of_a_volume(&fixture);
     changes_of_pools(&fixture);
@@ -104,6 +105,26 @@ fn defaults_columns_and_short_names(fixture: &Fixture) {
         ),
         "{nodes}"
     );
+}
+
+fn quotas(fixture: &Fixture) {
+    let with = |quotas: &str| {
+        format!(
+            "{{apiVersion: basalt.storage/v1alpha1, kind: StorageCluster, metadata: {{name: basalt}}, spec: {{image: \
+             {{repository: r, tag: t, pullPolicy: Never}}, sidecars: {{provisioner: p, attacher: a, resizer: r, \
+             snapshotter: s}}, memberCount: 3, volumeDefaults: {{thin: true}}, daemon: {{pin: false}}, kubeletDir: /k, \
+             quotas: {quotas}}}}}"
+        )
+    };
+    accepted(fixture, &with("{default: 500Gi, namespaces: {shop: 1.5Ti, archive: 0, logs: '0'}}"));
+    for (quotas, field) in [
+        ("{default: 10GB}", "spec.quotas.default"),
+        ("{default: -1}", "spec.quotas.default"),
+        ("{namespaces: {shop: 512m}}", "spec.quotas.namespaces.shop"),
+        ("{namespaces: {Shop: 1Gi}}", "the names of namespaces"),
+    ] {
+        refused(fixture, &with(quotas), &[field]);
+    }
 }
 
 fn wrong_volumes(fixture: &Fixture) {

@@ -49,6 +49,9 @@ firewall:
 featureLevel: null
 # Time for which deleted data can be brought back, such as 24h or 0. Null: as `kubectl basalt trash retention` says.
 trashRetention: null
+# Most bytes that the claims of a namespace may come to hold, with replicas and snapshots (docs/guide/quotas.md),
+# such as {default: 500Gi, namespaces: {shop: 2Ti}}.
+quotas: {}
 
 # Defaults for parameters that a StorageClass leaves out.
 volumeDefaults:

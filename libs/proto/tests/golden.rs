@@ -76,6 +76,7 @@ fn create_volume() {
         context: Some(api::MutationContext { request_id: "r".into(), owner_uid: "u".into() }),
         name: "v".into(),
         spec: Some(api::VolumeSpec {
+            namespace: String::new(),
             size_bytes: 1 << 30,
             replicas: 1,
             replicas_rise: false,

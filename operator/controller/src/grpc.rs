@@ -207,6 +207,8 @@ fn lack(error: &ClientError) -> RejectionKind {
         RejectionKind::NoMatch
     } else if *field == Field::Unschedulable.to_string() {
         RejectionKind::Closed
+    } else if field == basalt_model::QuotaRefusal::FIELD {
+        RejectionKind::Quota
     } else {
         RejectionKind::Exhausted
     }
@@ -265,6 +267,7 @@ mod tests {
             ("spec.topology", "other words", RejectionKind::NoMatch),
             ("spec.unschedulable", "other words", RejectionKind::Closed),
             ("", of_0_3, RejectionKind::NoMatch),
+            ("quota", "other words", RejectionKind::Quota),
             ("", "other words", RejectionKind::Exhausted),
         ] {
             let error = ClientError::Refused {

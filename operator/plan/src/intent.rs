@@ -62,6 +62,8 @@ pub enum RejectionKind {
     Precondition,
     /// No pool has room.
     Exhausted,
+    /// The quota of the namespace does not allow it.
+    Quota,
     /// No pool is in service yet.
     NoPool,
     /// The topology selects none of the pools.
@@ -85,6 +87,7 @@ impl RejectionKind {
             Self::Precondition => "NotPossibleNow",
             // The CSI driver answers both with `RESOURCE_EXHAUSTED`.
             Self::Exhausted | Self::NoMatch | Self::Closed => "NoRoom",
+            Self::Quota => "QuotaExceeded",
             Self::NoPool => "WaitingForPool",
             Self::Unsupported => "Unsupported",
             Self::Forbidden => "Forbidden",

@@ -82,6 +82,7 @@ fn volumes_show_their_space_with_snapshots() {
 
 fn snapshot(number: u128, of: Volume) -> Snapshot {
     Snapshot {
+        account: None,
         id: VolumeId::from_random(number),
         name: format!("s{number}").parse().unwrap(),
         uid: None,

@@ -82,6 +82,8 @@ pub enum Read {
     Trash(Page),
     /// One volume or snapshot in the trash.
     TrashById(VolumeId),
+    /// The quotas of namespaces.
+    Quotas,
     /// Space of volumes and snapshots by id.
     Space(Page),
     /// Space of one volume or snapshot.
@@ -153,6 +155,8 @@ pub enum ReadResult {
     },
     /// The settings of the balance, and the last rebalance.
     Balance(basalt_model::BalanceView),
+    /// The quotas of namespaces.
+    Quotas(basalt_model::Quotas),
     /// A page of keys.
     Keys {
         /// The keys.

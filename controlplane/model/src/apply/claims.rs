@@ -32,6 +32,7 @@ impl Applier<'_> {
         let record = (!record.as_str().is_empty()).then(|| record.clone());
         let before = self.state.volumes().get(&id).and_then(|volume| self.state.claim_for_nodes(volume));
         self.touch_volume(id, |volume| volume.claim_record = record);
+        self.follow_claim(id);
         if self.state.volumes().get(&id).and_then(|volume| self.state.claim_for_nodes(volume)) != before {
             self.mark_desired_changed(id);
         }

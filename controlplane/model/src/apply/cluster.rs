@@ -81,7 +81,9 @@ impl Applier<'_> {
             // The desired state of every node depends on these levels, and its reports are read again.
             self.state.nodes().keys().for_each(|node| self.changes.desired(node));
         }
-        self.state.level = level;
+        if std::mem::replace(&mut self.state.level, level) < FeatureLevel::QUOTAS {
+            self.follow_all_claims();
+        }
         self.changes.push(Change::Cluster);
         Ok(Receipt::Done)
     }

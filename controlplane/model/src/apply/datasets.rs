@@ -7,9 +7,13 @@ use crate::state::Change;
 
 impl Applier<'_> {
     /// Puts a volume or snapshot into service, and tells its nodes.
-    pub(super) fn insert(&mut self, dataset: Dataset) {
+    pub(super) fn insert(&mut self, mut dataset: Dataset) {
         let id = dataset.get().id;
+        if let Dataset::Snapshot(snapshot) = &mut dataset {
+            snapshot.account = self.state.account_of(snapshot);
+        }
         self.state.data.insert(dataset);
+        self.share_account(id);
         self.note_edit(id);
         self.mark_desired_changed(id);
     }
@@ -45,9 +49,12 @@ impl Applier<'_> {
 
     /// Same as [`Self::touch`], for all fields of a volume. Does nothing to a snapshot.
     pub(super) fn touch_volume(&mut self, id: VolumeId, change: impl FnOnce(&mut Volume)) {
-        if self.state.volumes().contains_key(&id) {
+        if let Some(account) = self.state.volumes().get(&id).map(|volume| volume.spec.account()) {
             self.state.data.edit_volume(id, change);
             self.note_edit(id);
+            if self.state.volumes()[&id].spec.account() != account {
+                self.share_account(id);
+            }
         }
     }
 
@@ -77,5 +84,6 @@ impl Applier<'_> {
     fn note_edit(&mut self, id: VolumeId) {
         self.note_modified(id);
         self.refresh(id);
+        self.record_data(id);
     }
 }

@@ -22,6 +22,7 @@ impl Applier<'_> {
         let base = self.state.check_import(&request)?;
         let key = request.key.map(|_| base.and_then(|base| base.key).unwrap_or(KeyId(id.0)));
         let demand = request.demand(base);
+        self.state.check_volume_quota(id, &request.spec, demand.size, base.map(|base| base.id))?;
         let base = base.filter(|base| base.replicas().is_held_in(&placement)).map(|base| base.id);
         self.state.check_consent(&request.spec, &placement)?;
         let mut displaced = Displaced::default();
@@ -38,6 +39,7 @@ impl Applier<'_> {
             key,
             import: Some(Import { base, block_size: Some(request.block_size), data, reserved: Some(demand) }),
             policy,
+            account: request.spec.account(),
             epoch: self.state.issue_epoch(),
             ..Snapshot::new(id, name, request.volume, placement, self.command.issued_at, self.revision)
         };

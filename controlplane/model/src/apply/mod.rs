@@ -17,6 +17,7 @@ mod newer_disks;
 mod nodes;
 mod ownership;
 mod pools;
+mod quotas;
 mod rename;
 mod replicas;
 mod reservations;
@@ -176,6 +177,7 @@ impl Applier<'_> {
             Body::CountTime { elapsed, since } => self.count_time(*elapsed, *since),
             Body::PurgeTrash { id } => self.purge_trash(*id),
             Body::SetRetention { retention } => self.set_retention(*retention),
+            Body::SetQuotas { quotas } => self.set_quotas(quotas),
         }
     }
 

@@ -45,9 +45,10 @@ impl Applier<'_> {
             replication: first_copies(volume),
             key: volume.key,
             policy: volume.snapshot_policy(),
-            epoch: self.state.issue_epoch(),
             ..Snapshot::new(create.id, name, of, placement, self.command.issued_at, self.revision)
         };
+        self.state.check_snapshot_quota(&snapshot)?;
+        let snapshot = Snapshot { epoch: self.state.issue_epoch(), ..snapshot };
         self.displace(displaced);
         self.insert(Dataset::Snapshot(Box::new(snapshot)));
         Ok(Receipt::Snapshot { id: create.id })

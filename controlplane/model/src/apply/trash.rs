@@ -215,6 +215,7 @@ impl Applier<'_> {
         let size = size_to_return(&create.spec, volume);
         let spec =
             VolumeSpec { thin: volume.spec.thin, ..create.spec.clone().stored(volume.spec.has_checksums()) };
+        self.state.check_volume_quota(create.id, &spec, size, None)?;
         let (footprint, displaced) = self.room_to_return(entry, Demand::of(&spec, size))?;
         let (volume, deleted) = (Volume::clone(volume), entry.deleted);
         self.displace(displaced);
@@ -236,6 +237,7 @@ impl Applier<'_> {
         if snapshot.volume != create.volume {
             return Err(Refusal::OfAnotherVolume { id: create.id, volume: snapshot.volume.clone() });
         }
+        self.state.check_snapshot_quota(snapshot)?;
         // A snapshot of a thin volume claims nothing.
         let thin = snapshot.footprint.is_zero();
         let size = if thin { Bytes(0) } else { snapshot.size };

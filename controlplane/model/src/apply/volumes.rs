@@ -27,6 +27,7 @@ impl Applier<'_> {
             return Err(Refusal::VolumeIdTaken { id: create.id });
         }
         self.check_volume_limit()?;
+        self.state.check_volume_quota(create.id, &create.spec, create.size, create.restored_from)?;
         let demand = Demand::of(&create.spec, create.size);
         if let Some(id) = create.restored_from {
             let snapshot = self.snapshot_to_restore(id, demand)?;
@@ -103,6 +104,7 @@ impl Applier<'_> {
     fn grown(&self, volume: &Volume, spec: &VolumeSpec) -> Result<(Bytes, Bytes, Displaced), Refusal> {
         self.check_room_for_table(volume, spec)?;
         let size = spec.size.round_up(Volume::SIZE_UNIT).unwrap_or(SIZE_MAX);
+        self.state.check_volume_quota(volume.id, spec, size.max(volume.size), None)?;
         if size <= volume.size {
             return Ok((volume.size, volume.footprint, Displaced::default()));
         }

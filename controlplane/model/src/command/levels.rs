@@ -47,6 +47,7 @@ levels! {
         PROTECTED_PODS: "CHAP and the kernel's TLS for attached nodes",
         POOL_OWNERS: "a pool opens only on its own node",
         RENAME: "`rename-node`",
+        QUOTAS: "quotas of namespaces",
         MORE_SNAPSHOTS: "more than 65,536 snapshots",
     }
 }

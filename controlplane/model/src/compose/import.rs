@@ -20,7 +20,7 @@ pub(super) fn compose(
     uid: Option<ObjectUid>,
     mut request: ImportRequest,
 ) -> Result<Composed, Refusal> {
-    state.fill_in_replicas(&mut request.spec, None);
+    state.fill_in(&mut request.spec, None);
     let (placement, reserved) = match state.snapshot_named(&name) {
         // `apply` decides whether this is the same request.
         Some(present) => (present.placement.clone(), Vec::new()),

@@ -157,6 +157,7 @@ impl State {
             }
             Mutation::PurgeTrash { id } => Body::PurgeTrash { id },
             Mutation::SetRetention { retention } => Body::SetRetention { retention },
+            Mutation::SetQuotas { quotas } => Body::SetQuotas { quotas },
             Mutation::SetFeatureLevel { level } => Body::SetFeatureLevel { level },
         };
         self.level.allows(body.level())?;
@@ -195,8 +196,11 @@ impl State {
         })
     }
 
-    /// Fills in an unstated count: that of the `existing` volume which the request names, or the default.
-    pub(crate) fn fill_in_replicas(&self, spec: &mut VolumeSpec, existing: Option<&Volume>) {
+    /// Fills in an unstated count and namespace: those of the `existing` volume which the request names, or
+    /// the default count. Below the level of quotas the namespace is left out, and its raise makes up for it.
+    pub(crate) fn fill_in(&self, spec: &mut VolumeSpec, existing: Option<&Volume>) {
+        let namespace = spec.namespace.take().or_else(|| existing?.spec.namespace.clone());
+        spec.namespace = namespace.filter(|_| self.level >= FeatureLevel::QUOTAS);
         if spec.replicas == VolumeSpec::REPLICAS_UNSTATED {
             (spec.replicas, spec.replicas_rise) = match existing {
                 Some(Volume { spec, .. }) => (spec.replicas, spec.replicas_rise),
@@ -302,7 +306,7 @@ pub(crate) fn create_volume(
 ) -> Result<Composed, Refusal> {
     let is_default = spec.replicas == VolumeSpec::REPLICAS_UNSTATED;
     let known = state.volume_named(&name).or_else(|| adopt.and_then(|id| state.volumes().get(&id)));
-    state.fill_in_replicas(&mut spec, known.or_else(|| state.trash().volume(adopt?)));
+    state.fill_in(&mut spec, known.or_else(|| state.trash().volume(adopt?)));
     state.check_replicas(&spec)?;
     spec.settings.checksums = checksums_for(state, &spec, adopt.is_some());
     // The hint stays out of the log, so it needs no feature level.

@@ -1,7 +1,8 @@
 //! Index that is derived from the rest of the state.
 
+use super::account::Counted;
 use super::{DatasetRef, Kind, Lifecycle, Volume};
-use crate::ids::{NodeName, SnapshotName, VolumeId, VolumeName};
+use crate::ids::{NamespaceName, NodeName, SnapshotName, VolumeId, VolumeName};
 use crate::nodes::{CommittedSpace, Placement};
 use crate::tables::{Table, edit};
 use basalt_desired::ReplicaRole;
@@ -30,6 +31,8 @@ pub(super) struct Index {
     /// Volumes and snapshots by their key.
     pub(super) by_key: Table<KeyId, BTreeSet<VolumeId>>,
     pub(super) claims: BTreeMap<Placement, CommittedSpace>,
+    /// Sums of [`DatasetRef::counted`].
+    pub(super) counted: Table<NamespaceName, Counted>,
     /// Sums of [`Volume::unshared_in`].
     pub(super) mapped: BTreeMap<Placement, u128>,
     /// Volumes and snapshots whose replica in a pool is out of sync, and unfinished imports.
@@ -58,6 +61,7 @@ impl Index {
         let (id, adds) = (dataset.id, matches!(listing, Listing::Add));
         let list = |ids: &mut BTreeSet<VolumeId>| if adds { ids.insert(id) } else { ids.remove(&id) };
         let claim = if adds { CommittedSpace::add } else { CommittedSpace::remove };
+        self.count_bytes(dataset, adds);
         if let Some(key) = &dataset.key {
             self.by_key.edit(key, list);
         }
@@ -119,6 +123,14 @@ impl Index {
                 }
             }
         }
+    }
+
+    fn count_bytes(&mut self, dataset: DatasetRef<'_>, adds: bool) {
+        let Some((namespace, bytes)) = dataset.counted() else { return };
+        self.counted.edit(namespace, |counted| {
+            let sum = if dataset.is_snapshot() { &mut counted.snapshots } else { &mut counted.volumes };
+            *sum = if adds { *sum + bytes } else { *sum - bytes };
+        });
     }
 
     fn count_work(&mut self, volume: &Volume, count: fn(&mut u32)) {

@@ -1,5 +1,6 @@
 //! The room of data: volumes and snapshots with their replicas, measurements and reservations.
 
+mod account;
 mod attachment;
 mod dataset;
 mod expendable;
@@ -24,6 +25,8 @@ mod spec;
 mod sufficiency;
 mod volume;
 
+pub use account::Account;
+pub(crate) use account::in_replicas;
 pub use attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
 pub use dataset::Dataset;
 pub(crate) use dataset::{DatasetMut, DatasetRef, Kind};

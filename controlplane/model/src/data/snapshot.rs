@@ -4,7 +4,8 @@
 //! under an id from the same space.
 
 use super::{
-    Import, Integrity, Lifecycle, Replication, VolumeIdentity, VolumeObserved, VolumeState, is_default,
+    Account, Import, Integrity, Lifecycle, Replication, VolumeIdentity, VolumeObserved, VolumeState,
+    is_default,
 };
 use crate::ids::{
     Bytes, Epoch, NodeName, ObjectUid, Revision, SnapshotName, Timestamp, VolumeId, VolumeName,
@@ -45,6 +46,9 @@ pub struct Snapshot {
     /// Set if it comes from a backup. It is then its own source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub import: Option<Import>,
+    /// Terms on which it counts against a quota; `None` if it counts nowhere.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub account: Option<Account>,
     /// Settings of checksums and scrubs. They follow its volume while that exists.
     #[serde(default, skip_serializing_if = "is_default")]
     pub policy: VolumePolicy,
@@ -97,6 +101,7 @@ impl Snapshot {
             replication: None,
             key: None,
             import: None,
+            account: None,
             policy: VolumePolicy::default(),
             integrity: None,
             epoch: Epoch::default(),

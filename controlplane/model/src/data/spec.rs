@@ -4,7 +4,7 @@
 //! log and request digests have its fields among their own, and last.
 
 use super::{AllowedHosts, ReclaimPolicy, ReplicaPolicy};
-use crate::ids::{Bytes, SnapshotName};
+use crate::ids::{Bytes, NamespaceName, SnapshotName};
 use crate::nodes::{Demand, Selector};
 use basalt_desired::{PolicyPatch, VolumePolicy};
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,9 @@ pub struct VolumeSpec {
     pub allowed_hosts: AllowedHosts,
     /// Pools where it may be placed.
     pub selector: Selector,
+    /// Namespace against whose quota it counts. It follows the claim of [`crate::Volume::claim_record`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<NamespaceName>,
     /// Handling of the data when the volume is deleted.
     pub reclaim: ReclaimPolicy,
     /// Snapshot to restore; `None` for an empty volume.

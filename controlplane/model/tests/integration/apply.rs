@@ -24,6 +24,7 @@ mod newer_disks;
 mod outage;
 mod ownership;
 mod played;
+mod quotas;
 mod replica_life;
 mod replica_repair;
 mod replica_space;

@@ -35,7 +35,9 @@ pub(crate) fn check(before: &State, after: &State, outcome: &Outcome) {
         )
     });
     expected.extend((old != new).then_some(Change::Balance));
-    let policies = |state: &State| (state.level(), state.repair_policy(), state.trash().retention());
+    let policies = |state: &State| {
+        (state.level(), state.repair_policy(), state.trash().retention(), state.quotas().clone())
+    };
     expected.extend((policies(before) != policies(after)).then_some(Change::Cluster));
     expected.retain(|change| !outcome.changes.contains(change));
     assert_eq!(expected, [], "changes that revision {} does not name", outcome.revision);

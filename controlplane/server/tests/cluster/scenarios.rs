@@ -180,6 +180,7 @@ async fn repairs_are_set_and_only_a_person_accepts_a_loss() {
     let policy = RepairPolicy { rebuilds_per_node: 9, ..RepairPolicy::default() };
     operator.change_once(&Mutation::SetRepairPolicy { policy }).await.unwrap();
     assert_eq!(person.cluster_status().await.unwrap().repair, policy);
+    quotas_are_set_and_listed(&operator, &person).await;
     let accept = Mutation::AcceptLoss { name: "v".parse().unwrap(), node: name(1) };
     let hand_over = Mutation::MoveTarget { name: "v".parse().unwrap(), to: None };
     for (client, mutation, reason) in [
@@ -189,4 +190,17 @@ async fn repairs_are_set_and_only_a_person_accepts_a_loss() {
     ] {
         assert_eq!(client.change_once(mutation).await.unwrap_err().reason(), Some(reason));
     }
+}
+
+async fn quotas_are_set_and_listed(operator: &basalt_client::Client, person: &basalt_client::Client) {
+    let quota = basalt_model::Bytes(1 << 30);
+    let quotas =
+        basalt_model::Quotas { default: None, namespaces: [("shop".parse().unwrap(), quota)].into() };
+    operator.change_once(&Mutation::SetQuotas { quotas: quotas.clone() }).await.unwrap();
+    assert_eq!(person.quotas().await.unwrap(), quotas);
+    let listed = person.namespaces().await.unwrap();
+    assert_eq!(
+        Vec::from_iter(listed.iter().map(|it| (it.namespace.as_str(), it.quota))),
+        [("shop", Some(quota))]
+    );
 }

@@ -221,10 +221,10 @@ impl Installer {
         if let Some(retention) = &spec.trash_retention {
             self.set_retention(retention).await?;
         }
-        match &spec.replication {
-            Some(asked) => self.set_repair_policy(asked).await,
-            None => Ok(()),
+        if let Some(asked) = &spec.replication {
+            self.set_repair_policy(asked).await?;
         }
+        self.set_quotas(observed).await
     }
 
     async fn act(&self, action: Action, cluster: &StorageCluster) -> Result<(), InstallError> {
@@ -316,6 +316,19 @@ impl Installer {
         let policy = basalt_plan::repair_policy(asked, present)?;
         if policy != present {
             client.change_once(&Mutation::SetRepairPolicy { policy }).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the control plane's quotas those of the spec. Below their feature level, a quota in the spec is
+    /// refused with the remedy, and members may not know the call that reads them.
+    async fn set_quotas(&self, observed: &Observed) -> Result<(), InstallError> {
+        let (client, quotas) =
+            (self.connection.client()?, basalt_plan::quotas(&observed.cluster.spec.quotas)?);
+        let has_level = observed.control.as_ref().is_ok_and(|view| view.level >= FeatureLevel::QUOTAS.0);
+        let present = if has_level { client.quotas().await? } else { Default::default() };
+        if quotas != present {
+            client.change_once(&Mutation::SetQuotas { quotas }).await?;
         }
         Ok(())
     }

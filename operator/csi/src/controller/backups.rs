@@ -233,7 +233,7 @@ fn refusal(ready: &Condition) -> Option<Status> {
     let code = match ready.reason.as_str() {
         "BackupNotFound" => Code::NotFound,
         "BackupMismatch" | "Invalid" => Code::InvalidArgument,
-        "NoRoom" => Code::ResourceExhausted,
+        "NoRoom" | "QuotaExceeded" => Code::ResourceExhausted,
         "Unsupported" | "TargetReadOnly" | "TargetNotFound" | "TargetInvalid" | "BackupKeyNeeded"
         | "StoreDenied" => Code::FailedPrecondition,
         _ => return None,

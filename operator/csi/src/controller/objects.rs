@@ -106,7 +106,7 @@ pub(super) trait Object:
         let is_recent = Timestamp::now().duration_since(synced.last_transition_time.0) < PASSING_TIME_MAX;
         let code = match synced.reason.as_str() {
             "NotPossibleNow" | "WaitingForPool" if is_recent => return None,
-            "NoRoom" | "WaitingForPool" => Code::ResourceExhausted,
+            "NoRoom" | "QuotaExceeded" | "WaitingForPool" => Code::ResourceExhausted,
             "NotFound" => Code::NotFound,
             "Invalid" | "Unsupported" => Code::InvalidArgument,
             "NotPossibleNow" | "Conflict" | "NameTaken" | "Forbidden" => Code::FailedPrecondition,
@@ -333,6 +333,7 @@ mod tests {
             ("NotPossibleNow", 6, Some(Code::FailedPrecondition)),
             ("WaitingForPool", 6, Some(Code::ResourceExhausted)),
             ("NoRoom", 0, Some(Code::ResourceExhausted)),
+            ("QuotaExceeded", 0, Some(Code::ResourceExhausted)),
             ("Invalid", 0, Some(Code::InvalidArgument)),
         ] {
             let since = (Timestamp::now() - SignedDuration::from_mins(age_minutes)).to_string();

@@ -26,8 +26,9 @@ use super::{
 };
 use crate::claim_record::SavedSettings;
 use crate::condition_reason::ConditionReason;
+use crate::quota::claimed_spec;
 use crate::spec::{named, replica_count};
-use crate::{Event, EventKind, InvalidSpec, release_0_3, volume_spec};
+use crate::{Event, EventKind, InvalidSpec, release_0_3};
 
 /// Pause between a standby's listings of its history.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
@@ -62,7 +63,7 @@ pub(crate) fn restored_spec(
     object: &crds::Volume,
     present: Option<&Volume>,
 ) -> Result<VolumeSpec, InvalidSpec> {
-    let (mut spec, status) = (volume_spec(&object.spec)?, status_of(object));
+    let (mut spec, status) = (claimed_spec(object)?, status_of(object));
     if object.spec.restore.is_none() && status.is_none() {
         return Ok(spec);
     }
@@ -386,7 +387,7 @@ impl<'a> Fetch<'a> {
         info: &BackupInfo,
         held: Option<&Snapshot>,
     ) -> Result<Action, InvalidSpec> {
-        let (spec, size) = (volume_spec(&self.object.spec)?, Bytes(info.size));
+        let (spec, size) = (claimed_spec(self.object)?, Bytes(info.size));
         let stated = spec.stated_replicas().or(SavedSettings::of(&info.description).replicas);
         let request = ImportRequest {
             volume: named("metadata.name", VolumeName::new(name(&self.object.metadata)))?,

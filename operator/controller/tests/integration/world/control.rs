@@ -335,6 +335,7 @@ fn rejected(refusal: &Refusal) -> Rejection {
         RefusalKind::NoPool => RejectionKind::NoPool,
         RefusalKind::NoMatch => RejectionKind::NoMatch,
         RefusalKind::Closed => RejectionKind::Closed,
+        RefusalKind::Quota => RejectionKind::Quota,
     };
     Rejection { kind, message: refusal.to_string() }
 }

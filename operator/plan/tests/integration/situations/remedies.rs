@@ -50,6 +50,17 @@ const CASES: &[Case] = &[
         |world| world.change_volume("w", |spec| spec.size = Size::Text("1Gi".to_owned())),
     ),
     (
+        "QuotaExceeded",
+        |world| {
+            set_quota(world, 0);
+            ask(world, |_| ());
+            let claim = (basalt_crds::CLAIM_ANNOTATION.to_owned(), "shop/db".to_owned());
+            world.volumes.get_mut("w").unwrap().metadata.annotations = Some([claim].into());
+        },
+        "raise its quota",
+        |world| set_quota(world, 1 << 40),
+    ),
+    (
         "NotFound",
         |world| world.create_snapshot("s", "w", ReclaimPolicy::Delete),
         "Create it",
@@ -263,6 +274,11 @@ fn set_use(seen: &mut NodeObserved, percent: u64, disks: u64) {
 fn ask(world: &mut World, change: fn(&mut VolumeSpec)) {
     world.create_volume("w", ReclaimPolicy::Delete);
     world.change_volume("w", change);
+}
+
+fn set_quota(world: &mut World, bytes: u64) {
+    let quotas = basalt_model::Quotas { default: Some(basalt_model::Bytes(bytes)), ..Default::default() };
+    world.command(Body::SetQuotas { quotas });
 }
 
 fn set_drain(world: &mut World, active: bool) {

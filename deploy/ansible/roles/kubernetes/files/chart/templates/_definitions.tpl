@@ -63,7 +63,7 @@ spec:
     image: {{ required "snapshotMetadata.image is needed" .Values.snapshotMetadata.image | quote }}
     tlsSecret: {{ required "snapshotMetadata.tlsSecret is needed" .Values.snapshotMetadata.tlsSecret | quote }}
   {{- end }}
-  {{- range $key, $value := pick .Values "sidecars" "memberCount" "members" "nodes" "firewall" "featureLevel" "trashRetention" "drainPolicy" "volumeDefaults" "replication" "kubeletDir" "capacityTracking" }}
+  {{- range $key, $value := pick .Values "sidecars" "memberCount" "members" "nodes" "firewall" "featureLevel" "trashRetention" "quotas" "drainPolicy" "volumeDefaults" "replication" "kubeletDir" "capacityTracking" }}
   {{ $key }}: {{ toJson $value }}
   {{- end }}
 {{- end }}
