@@ -31,6 +31,8 @@ pub(crate) struct Summary {
     pub(crate) nodes: Vec<Node>,
     pub(crate) volumes: Vec<Volume>,
     pub(crate) snapshots: Vec<Snapshot>,
+    /// Measurements of space; read only if a pool is nearly full.
+    pub(crate) space: Vec<basalt_model::SpaceUse>,
     /// Findings of cordons, the rebalance and keys.
     pub(crate) operations: Vec<Finding>,
 }
@@ -43,12 +45,13 @@ pub(crate) async fn summary(client: &Client) -> anyhow::Result<Summary> {
     let (volumes, snapshots) = (volumes.items, snapshots.items);
     let members = members(client).await?;
     let operations = read_operations(client, crate::rebalance::summary).await?;
-    Ok(Summary { status, members, nodes, volumes, snapshots, operations })
+    let space = crate::space::if_short(client, &nodes).await?;
+    Ok(Summary { status, members, nodes, volumes, snapshots, space, operations })
 }
 
 impl Summary {
     pub(crate) fn records(&self) -> Records<'_> {
-        let Self { status, members, nodes, volumes, snapshots, operations } = self;
+        let Self { status, members, nodes, volumes, snapshots, operations, .. } = self;
         Records { cluster: status.cluster, members, nodes, volumes, snapshots, operations }
     }
 

@@ -28,6 +28,7 @@ mod offline;
 mod output;
 mod pending;
 mod problems;
+mod quota;
 mod rebalance;
 mod recover;
 mod release;
@@ -144,6 +145,12 @@ enum Command {
     Trash {
         #[command(subcommand)]
         command: Option<TrashCommand>,
+    },
+    /// List the space of namespaces, or set their quotas
+    #[command(visible_alias = "quotas")]
+    Quota {
+        #[command(subcommand)]
+        command: Option<quota::QuotaCommand>,
     },
     /// List, rotate or destroy the keys of encrypted volumes; rotate the keys of links
     #[command(visible_alias = "key")]
@@ -312,6 +319,9 @@ async fn run_connected(settings: &Settings, command: Command, format: Format) ->
         Command::Trash { command } => {
             trash::run(&client, settings, command.unwrap_or(TrashCommand::List { lost_with: None }), format)
                 .await
+        }
+        Command::Quota { command } => {
+            quota::run(&client, settings, command.unwrap_or_default(), format).await
         }
         Command::Keys { command } => keys::run(&client, settings, command.unwrap_or_default(), format).await,
         Command::Top(arguments) => live::top(&client, settings, arguments, format).await,

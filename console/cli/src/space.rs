@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use basalt_client::{Client, ClientError};
-use basalt_model::{Bytes, Snapshot, SpaceUse, Volume, VolumeId};
+use basalt_model::{Bytes, Node, Snapshot, SpaceUse, Volume, VolumeId, space};
 use basalt_ui::Orphans;
 use serde_json::{Value, json};
 
@@ -78,6 +78,15 @@ impl Space {
     /// Returns the measurements of a volume or snapshot.
     pub(crate) fn of(&self, id: VolumeId) -> &[SpaceUse] {
         self.0.get(&id).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// Reads all measurements if a pool is nearly full, and none otherwise.
+pub(crate) async fn if_short(client: &Client, nodes: &[Node]) -> Result<Vec<SpaceUse>, ClientError> {
+    let mut pools = nodes.iter().flat_map(|node| node.observed.pools.values());
+    match pools.any(|pool| space::is_full(pool) || space::is_near_full(pool.used, pool.capacity)) {
+        true => Ok(client.space().all().await?.items),
+        false => Ok(Vec::new()),
     }
 }
 

@@ -68,6 +68,7 @@ pub(crate) async fn run(
     objects.claims = objects.claims.with_replaced(&summary.volumes);
     let observed = Observed {
         records: Some(summary.records()),
+        space: summary.space.iter().collect(),
         objects: objects.all.iter().collect(),
         has_targets: !objects.unread.contains(&"backuptargets"),
         claims: objects.claims.pairs().filter(|_| !objects.unread.contains(&"volumes")).collect(),

@@ -167,7 +167,7 @@ const KEYS = {
   x: () => document.activeElement.closest("tr")?.querySelector(".pick")?.click(),
   t: switchTheme,
 };
-for (const digit of "12345678") KEYS[digit] = () => one(`#top nav a:nth-child(${digit})`)?.click();
+for (const digit of "123456789") KEYS[digit] = () => one(`#top nav a:nth-child(${digit})`)?.click();
 
 addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;

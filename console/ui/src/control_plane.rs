@@ -64,6 +64,10 @@ impl Monitor {
                 && let Ok(space) = client.space().all().await
             {
                 self.set_space(space.items);
+                // After a failure the last answer stays. Members of release 0.3.0 do not know the call.
+                if let Ok(namespaces) = client.namespaces().await {
+                    self.set_namespaces(namespaces);
+                }
                 (read, pause) = (revision, pause.max(started.elapsed() * LIST_PAUSE_FACTOR));
             }
             sleep(pause).await;

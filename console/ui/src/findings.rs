@@ -10,6 +10,7 @@ pub(crate) fn of(state: &mut State) -> Vec<Finding> {
     let has_targets = state.objects.share_targets();
     let observed = Observed {
         records: records(state),
+        space: state.space.values().chain(&state.space_elsewhere).collect(),
         outage: state.outage.as_deref(),
         objects: state.objects.own.iter().flat_map(|index| index.all()).collect(),
         has_targets,

@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use basalt_client::{ClusterStatus, Event, MemberInfo};
 use basalt_model::{
-    CommittedSpace, Node, NodeName, Placement, RunningTime, Snapshot, SpaceUse, TrashItem, Volume, VolumeId,
-    VolumeState,
+    CommittedSpace, NamespaceUse, Node, NodeName, Placement, RunningTime, Snapshot, SpaceUse, TrashItem,
+    Volume, VolumeId, VolumeState,
 };
 use tokio::sync::Notify;
 
@@ -60,6 +60,8 @@ pub(crate) struct State {
     pub(crate) space: HashMap<VolumeId, SpaceUse>,
     /// Space in their other pools.
     pub(crate) space_elsewhere: Vec<SpaceUse>,
+    /// Space of the namespaces, the fullest quota first.
+    pub(crate) namespaces: Vec<NamespaceUse>,
     /// False for a page of a cluster without an operator, where `objects` stays empty.
     pub(crate) has_kubernetes: bool,
     pub(crate) objects: Objects,
@@ -110,6 +112,7 @@ impl Monitor {
             retention: None,
             space: HashMap::new(),
             space_elsewhere: Vec::new(),
+            namespaces: Vec::new(),
             has_kubernetes: true,
             objects: Objects::default(),
             stores: HashMap::new(),
@@ -162,8 +165,13 @@ impl Monitor {
     pub fn set_space(&self, space: Vec<SpaceUse>) {
         let mut main = HashMap::new();
         let others = space.into_iter().rev().filter_map(|entry| main.insert(entry.id, entry)).collect();
-        let mut state = self.lock();
+        let mut state = self.change();
         (state.space, state.space_elsewhere) = (main, others);
+    }
+
+    /// Stores the space of the namespaces.
+    pub fn set_namespaces(&self, namespaces: Vec<NamespaceUse>) {
+        self.lock().namespaces = namespaces;
     }
 
     /// Locks the state for a view, with current findings.

@@ -10,6 +10,7 @@
 
 mod conditions;
 mod data;
+mod fillers;
 mod finding;
 mod manual;
 mod nodes;
@@ -26,7 +27,7 @@ mod words;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use basalt_model::RunningTime;
+use basalt_model::{RunningTime, SpaceUse};
 use basalt_telemetry::Exposition;
 use jiff::Timestamp;
 
@@ -49,6 +50,8 @@ pub const STUCK_AFTER: RunningTime = RunningTime(5 * 60_000);
 pub struct Observed<'a> {
     /// State of the control plane; `None` if it was not read.
     pub records: Option<Records<'a>>,
+    /// Measurements of space, from which a full pool names who fills it; may be empty.
+    pub space: Vec<&'a SpaceUse>,
     /// Error of the last request to the control plane.
     pub outage: Option<&'a str>,
     /// Objects of the [`KINDS`].
@@ -83,6 +86,7 @@ impl Observed<'_> {
         let (objects, claims) = (Vec::new(), Vec::new());
         Self {
             records: None,
+            space: Vec::new(),
             outage: None,
             objects,
             claims,
@@ -103,6 +107,7 @@ impl Observed<'_> {
         let mut all = Vec::new();
         if let Some(records) = &self.records {
             all.extend(records.findings());
+            fillers::name(records, &self.space, &mut all);
             all.extend(data::overdue_scrubs(records, self.now));
         }
         all.extend(self.outage.map(|error| {

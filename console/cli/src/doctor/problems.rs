@@ -19,6 +19,7 @@ pub(super) fn of(facts: &Facts) -> Vec<Finding> {
     let objects: Vec<_> = objects.map(|(kind, object)| Object::of(kind, &json!(object))).collect();
     let observed = Observed {
         records: facts.control.as_ref().map(|control| control.records()),
+        space: facts.control.iter().flat_map(|control| &control.space).collect(),
         objects: objects.iter().collect(),
         has_targets: facts.has_targets,
         claims: facts.claims.pairs().filter(|_| facts.has_volumes).collect(),

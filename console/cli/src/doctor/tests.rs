@@ -59,6 +59,7 @@ fn control(problems: &[Finding]) -> Summary {
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     Summary {
+        space: Vec::new(),
         status,
         members: Vec::new(),
         nodes: vec![a_node()],

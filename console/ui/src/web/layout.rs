@@ -7,7 +7,7 @@ use super::overview::HealthSummary;
 use crate::monitor::State;
 
 /// Sections with their links, in the order of their keys.
-const SECTIONS: [(&str, &str); 8] = [
+const SECTIONS: [(&str, &str); 9] = [
     ("Overview", "./"),
     ("Nodes", "nodes"),
     ("Volumes", "volumes"),
@@ -16,6 +16,7 @@ const SECTIONS: [(&str, &str); 8] = [
     ("Trash", "trash"),
     ("Schedules", "schedules"),
     ("Backups", "backups"),
+    ("Namespaces", "namespaces"),
 ];
 
 /// Content of a page.
@@ -77,7 +78,7 @@ pub(super) fn frame(state: &State, page: &Page, notice: Option<&Markup>) -> Mark
 
 /// Returns true for a page that would stay empty without Kubernetes.
 pub(super) fn is_hidden(state: &State, page: &str) -> bool {
-    !state.has_kubernetes && ["events", "schedules", "backups"].contains(&page)
+    !state.has_kubernetes && ["events", "schedules", "backups", "namespaces"].contains(&page)
 }
 
 fn sections(state: &State) -> impl Iterator<Item = (&'static str, &'static str)> {

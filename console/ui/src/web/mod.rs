@@ -15,6 +15,7 @@ mod jobs;
 mod layout;
 mod lists;
 mod matches;
+mod namespaces;
 mod nodes;
 mod overview;
 mod plugin;
@@ -222,6 +223,7 @@ fn page(name: &str, state: &State, query: &Query) -> Page {
         "snapshots" => activities::page(state, query, "Snapshots"),
         "backups" => activities::page(state, query, "Backups"),
         "events" => lists::events(state, query),
+        "namespaces" => namespaces::list(state, query),
         "trash" => lists::trash(state, query),
         "schedules" => schedules::list(state, query),
         "action" | "command" => forms::page(state, query, &Stage::Blank),

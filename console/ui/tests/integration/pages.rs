@@ -305,3 +305,18 @@ fn the_data_of_a_standby_has_no_actions() {
     assert!(!page.body.contains("deleted") && !page.body.contains(&data.id.to_string()), "{}", page.body);
     site.act("delete-snapshot", data.id, "confirm=s5").has(404, &["data of a standby"]);
 }
+
+#[test]
+fn namespaces_are_listed_with_their_quotas() {
+    let site = Site::start(None);
+    site.load([]);
+    site.get("namespaces").has(200, &["No namespace has a volume"]);
+    let space = |name: &str, quota: Option<u64>| {
+        let [volumes, snapshots, stored] = [16, 3, 1].map(|gib| basalt_model::Bytes(gib << 30));
+        let (namespace, quota) = (name.parse().unwrap(), quota.map(|gib| basalt_model::Bytes(gib << 30)));
+        basalt_model::NamespaceUse { namespace, quota, volumes, snapshots, stored }
+    };
+    site.monitor.set_namespaces(vec![space("shop", Some(20)), space("logs", None)]);
+    site.get("namespaces").has(200, &[">shop<", "95% of 20", "bar warn", ">logs<", "None"]);
+    assert!(!site.get("namespaces?q=shop").body.contains(">logs<"));
+}
