@@ -134,6 +134,27 @@ tests:
     exp_samples:
     - {labels: 'ALERTS{alertname="BasaltLogSlow",alertstate="firing",instance="a",severity="warning"}', value: 1}
 
+- name: a quota that is nearly used, one of 0, and none
+  interval: 1m
+  input_series:
+  - {series: 'basalt_namespace_used_bytes{claim_namespace="shop"}', values: '95x20 50x20'}
+  - {series: 'basalt_namespace_quota_bytes{claim_namespace="shop"}', values: '100x40'}
+  - {series: 'basalt_namespace_used_bytes{claim_namespace="closed"}', values: '10x40'}
+  - {series: 'basalt_namespace_quota_bytes{claim_namespace="closed"}', values: '0x40'}
+  - {series: 'basalt_namespace_used_bytes{claim_namespace="free"}', values: '500x40'}
+  alert_rule_test:
+  - {alertname: BasaltQuotaNearlyUsed, eval_time: 10m, exp_alerts: []}
+  - eval_time: 18m
+    alertname: BasaltQuotaNearlyUsed
+    exp_alerts:
+    - exp_labels: {severity: warning, claim_namespace: shop}
+      exp_annotations:
+        summary: Namespace shop uses 95% of its quota
+        description: >-
+          New claims, growth and snapshots that do not fit are refused. Writes go on. Delete snapshots or claims, or raise
+          the quota with `kubectl basalt quota set`.
+  - {alertname: BasaltQuotaNearlyUsed, eval_time: 30m, exp_alerts: []}
+
 - name: the data plane is not well
   interval: 15s
   input_series:

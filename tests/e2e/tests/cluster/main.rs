@@ -357,6 +357,7 @@ fn every_query_of_dashboards_and_rules_is_answered(cluster: &Cluster) {
         .collect();
     let dir = tempfile::tempdir().unwrap();
     cache::set(cluster, Some("WriteThrough"));
+    cluster.basalt(&["quota", "set", "watched", "1Gi"]).unwrap();
     let targets = cluster.metrics_targets().unwrap();
     let prometheus = Prometheus::start(dir.path(), &targets, &rules).unwrap();
     prometheus.wait_scraped(4).unwrap();
@@ -376,6 +377,7 @@ fn every_query_of_dashboards_and_rules_is_answered(cluster: &Cluster) {
     cluster.kubectl(&["delete", "bsched", "watched"], "").unwrap();
     delete(cluster, "watched");
     delete_backups();
+    cluster.basalt(&["quota", "remove", "watched"]).unwrap();
     cache::set(cluster, None);
     prometheus.wait_gone(&counted).unwrap();
 }

@@ -88,6 +88,16 @@ groups:
     annotations:
       summary: 'Pool {{ $labels.pool }} of node {{ $labels.node }} is promised to {{ $value | humanizePercentage }}'
       description: New volumes will soon find no room. Add a pool or a node, or delete volumes.
+  - alert: BasaltQuotaNearlyUsed
+    expr: >-
+      max by (claim_namespace) (basalt_namespace_used_bytes) / (max by (claim_namespace) (basalt_namespace_quota_bytes) > 0) > 0.9
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: 'Namespace {{ $labels.claim_namespace }} uses {{ $value | humanizePercentage }} of its quota'
+      description: >-
+        New claims, growth and snapshots that do not fit are refused. Writes go on. Delete snapshots or claims, or raise
+        the quota with `kubectl basalt quota set`.
   # A pool whose volumes have all their space already may be as full as it likes.
   - alert: BasaltPoolSpaceLow
     expr: >-
