@@ -11,6 +11,7 @@ pub mod invariants;
 pub mod links;
 pub mod objects;
 pub mod process;
+pub mod quotas;
 pub mod recovery;
 pub mod requests;
 pub mod strangers;
@@ -87,6 +88,7 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
     });
     let specs = specs.collect();
     world.put_nodes(specs);
+    world.change_quotas();
     begin(&mut world);
     turmoil(&mut world, OPERATIONS, FAULTS)?;
     calm(&mut world)?;

@@ -111,6 +111,7 @@ fn volume_spec(size: u64, token: Token) -> VolumeSpec {
         selector: Selector::default(),
         reclaim: ReclaimPolicy::Delete,
         source: None,
+        namespace: super::quotas::namespace_of(token),
         ..VolumeSpec::default().with_checksums(Some(false))
     }
 }

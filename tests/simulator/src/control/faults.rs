@@ -70,6 +70,7 @@ impl World {
             return self.leap(victim);
         }
         if self.random.chance(1, 16) && self.admin.is_idle() {
+            self.change_quotas();
             return self.change_trash();
         }
         match self.random.below(24) {

@@ -1,5 +1,6 @@
 //! Invariants that hold at every moment, whatever is broken.
 
+use crate::control::quotas::QuotaOracle;
 use crate::control::trash::Retained;
 use crate::run::Violation;
 use basalt_clock::{Random, SeededRandom};
@@ -37,6 +38,7 @@ pub struct Oracle {
     deletions_begun: BTreeMap<VolumeName, BTreeSet<VolumeId>>,
     /// Observations of trash.
     pub(crate) retained: Retained,
+    quotas: QuotaOracle,
     /// Identities of volumes and places of their data, which never change.
     identities: BTreeMap<VolumeId, (VolumeIdentity, Placement)>,
     /// Last listing of each replica of a volume.
@@ -71,6 +73,7 @@ impl Oracle {
             deletions_asked: BTreeMap::new(),
             deletions_begun: BTreeMap::new(),
             retained: Retained::default(),
+            quotas: QuotaOracle::default(),
             identities: BTreeMap::new(),
             replicas: BTreeMap::new(),
             told: Revision(0),
@@ -129,6 +132,9 @@ impl Oracle {
         }
         for event in &outputs.events {
             self.observe_event(member, event)?;
+        }
+        if !outputs.events.is_empty() {
+            self.quotas.observe(member, state)?;
         }
         if !outputs.events.is_empty() && self.random.chance(1, WHOLE_STATES_EVERY) {
             self.observe_state(member, state)?;
