@@ -49,6 +49,7 @@ levels! {
         POOL_OWNERS: "a pool opens only on its own node",
         RENAME: "`rename-node`",
         MORE_POOLS: "more than 32 pools on a node",
+        QUOTAS: "quotas of namespaces",
         MORE_SNAPSHOTS: "more than 65,536 snapshots",
         MIN_IN_SYNC: "`minInSync`",
     }
