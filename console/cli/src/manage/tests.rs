@@ -214,11 +214,11 @@ fn a_record_of_an_operator_is_left_alone() {
 
 #[test]
 fn a_wait_ends_when_the_volume_is_faulted() {
-    assert!(refusal(volume::unready(&a_volume(), true)).contains("DiskGone"));
+    assert!(refusal(volume::unready(&a_volume(), true, false)).contains("DiskGone"));
     let mut volume = basalt_model::Volume { state: basalt_model::VolumeState::Online, ..a_volume() };
-    assert_eq!(volume::unready(&volume, true).unwrap(), None);
+    assert_eq!(volume::unready(&volume, true, false).unwrap(), None);
     volume.generation += 1;
-    assert!(volume::unready(&volume, true).unwrap().unwrap().contains("not applied"));
+    assert!(volume::unready(&volume, true, false).unwrap().unwrap().contains("not applied"));
 }
 
 #[test]

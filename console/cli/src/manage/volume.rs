@@ -253,8 +253,9 @@ impl Work {
         let sockets = basalt_plan::socket_attachments(wanted, Some(&volume));
         set_sockets(client, &volume, sockets.into_iter().collect()).await?;
         drop(turn);
+        let is_new = matches!(self.mutation, Some(Mutation::CreateVolume { .. }));
         let poll = async || {
-            let left = unready(&self.read(client).await?, counts_replicas)?;
+            let left = unready(&self.read(client).await?, counts_replicas, is_new)?;
             Ok(left.map_or(Poll::Done(()), Poll::Left))
         };
         wait.until(&format!("volume {} is served as specified", self.name), poll).await
@@ -320,7 +321,11 @@ async fn set_sockets(
 }
 
 /// Returns why a volume is not served as specified yet; an error if it never will be.
-pub(super) fn unready(volume: &Volume, counts_replicas: bool) -> anyhow::Result<Option<String>> {
+pub(super) fn unready(
+    volume: &Volume,
+    counts_replicas: bool,
+    is_new: bool,
+) -> anyhow::Result<Option<String>> {
     let message = why(&volume.state).1.cloned();
     if let VolumeState::Faulted { reason, message } = &volume.state {
         bail!("{reason}: {message}");
@@ -334,9 +339,9 @@ pub(super) fn unready(volume: &Volume, counts_replicas: bool) -> anyhow::Result<
     }
     let (in_sync, wanted) = (volume.in_sync_count(), usize::from(volume.spec.replicas));
     let paths: BTreeSet<_> = observed.paths.iter().map(|path| &path.node).collect();
-    // The default count does not wait for a node that is away.
-    let is_short =
-        volume.spec.replicas_rise && volume.replication.as_ref().is_some_and(|set| set.misplaced.is_some());
+    // A new volume, and one with the default count, does not wait for a node that is away.
+    let is_short = (is_new || volume.spec.replicas_rise)
+        && volume.replication.as_ref().is_some_and(|set| set.misplaced.is_some());
     let wanted = if is_short { wanted.min(volume.placements().count()) } else { wanted };
     let is_redundant = volume.replicas().suffices(Need::Redundancy(wanted), |_| true);
     if counts_replicas && (!is_redundant || volume.placements().count() != wanted || paths.len() < wanted) {

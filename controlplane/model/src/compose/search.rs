@@ -49,8 +49,7 @@ impl<'a> Search<'a> {
     }
 
     /// Pools of the first replicas, at least one, the target's first. A restored volume begins on the holders
-    /// of its snapshot, and gets further replicas by rebuilds. So does a volume with the default count while
-    /// a node is away, or else each reboot in a cluster of three would stop all creations.
+    /// of its snapshot. A volume that begins with too few replicas gets the others by rebuilds.
     pub(super) fn all(
         &mut self,
         preferred: Option<&NodeName>,
@@ -80,8 +79,7 @@ impl<'a> Search<'a> {
         for found in 1..self.spec.replicas {
             match self.next(None, &chosen) {
                 Ok(placement) => chosen.push(placement),
-                Err(_) if self.source.is_some() => break,
-                Err(_) if self.is_default && self.state.nodes.has_absent_node(asked, &chosen) => break,
+                Err(_) if found >= self.least_replicas() && self.may_add_later(&chosen) => break,
                 Err(no_fit) => {
                     return Err(
                         ReplicaRefusal::TooFewNodes { wanted: self.spec.replicas, found, no_fit }.into()
@@ -99,6 +97,20 @@ impl<'a> Search<'a> {
             });
         }
         Ok(chosen)
+    }
+
+    /// Returns the fewest replicas with which the volume may begin: a majority of a stated count.
+    fn least_replicas(&self) -> u8 {
+        if self.is_default || self.source.is_some() { 1 } else { self.spec.replicas / 2 + 1 }
+    }
+
+    /// Returns true if a further replica lacks only a node or its snapshot, and not room. Without this rule,
+    /// each reboot in a cluster of three would stop all creations.
+    fn may_add_later(&self, chosen: &[Placement]) -> bool {
+        let selector = &self.spec.selector;
+        self.source.is_some()
+            || self.state.nodes.has_absent_node(selector, chosen)
+            || usize::from(self.state.pools().default_replicas(selector)) <= chosen.len()
     }
 
     fn service(&self) -> Service {

@@ -210,7 +210,9 @@ fn nothing_new_relies_on_a_released_node_and_a_later_failure_is_noticed() {
     let mut cluster = Cluster::new(3, 0, &[2]);
     let [first, second] = cluster.played.members()[..] else { panic!() };
     cluster.cordon(first, DrainPolicy::Standard);
-    cluster.played.create(1, replicated(3)).unwrap_err();
+    cluster.played.create(1, replicated(3)).unwrap();
+    assert!(cluster.played.state.volumes_on(&node(first)).all(|volume| volume.name != name(1)));
+    cluster.played.ask(Mutation::DeleteVolume { name: name(1), uid: None, retention: None }).unwrap();
     cluster.played.ask(Mutation::MoveTarget { name: name(0), to: Some(node(first)) }).unwrap_err();
     cluster.played.lose(second);
     cluster.settle();

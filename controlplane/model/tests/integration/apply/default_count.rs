@@ -99,7 +99,6 @@ fn a_node_that_is_away_stops_no_creation_but_a_lack_of_room_does() {
     let mut played = Played::with_blocks(&[512; 3]);
     played.pass(10);
     played.lose(2);
-    assert!(played.create(0, VolumeSpec { replicas: 3, ..unstated() }).is_err());
     played.create(0, unstated()).unwrap();
     assert_eq!(count(&played), (3, 2, "Degraded ReplicaMissing".to_owned()));
     played.revive(2);
@@ -111,8 +110,32 @@ fn a_node_that_is_away_stops_no_creation_but_a_lack_of_room_does() {
     played.down.insert(9);
     let large = VolumeSpec { size: Bytes(600 << 20), ..unstated() };
     played.create(1, VolumeSpec { replicas: 1, ..large.clone() }).unwrap();
-    let refusal = played.create(2, large).unwrap_err().to_string();
-    assert!(refusal.contains("3 replicas need 3 nodes, and 2 can"), "{refusal}");
+    for spec in [VolumeSpec { replicas: 3, ..large.clone() }, large] {
+        let refusal = played.create(2, spec).unwrap_err().to_string();
+        assert!(refusal.contains("3 replicas need 3 nodes, and 2 can"), "{refusal}");
+    }
+}
+
+#[test]
+fn a_stated_count_begins_with_a_majority_and_is_completed_when_a_node_comes() {
+    let stated = |replicas| VolumeSpec { replicas, ..unstated() };
+    for nodes in [2, 3] {
+        let mut played = Played::with_blocks(&[512; 3][..nodes]);
+        played.pass(10);
+        (2..).take(nodes - 2).for_each(|n| played.lose(n));
+        played.lose(1);
+        for replicas in [2, 3] {
+            let refusal = played.create(0, stated(replicas)).unwrap_err().to_string();
+            assert!(refusal.contains("and 1 can take one"), "{refusal}");
+        }
+        played.revive(1);
+        played.create(0, stated(3)).unwrap();
+        assert_eq!(count(&played), (3, 2, "Degraded ReplicaMissing".to_owned()));
+        played.blocks = &[512; 3];
+        played.add_node(2, "");
+        played.pass(20);
+        assert_eq!(count(&played), online(3));
+    }
 }
 
 #[test]

@@ -32,9 +32,9 @@ fn no_replica_goes_where_its_blocks_could_tear() {
 
 #[test]
 fn impossible_requests_are_refused_with_a_remedy() {
-    let mut played = Played::serving(2, 1);
+    let mut played = Played::serving(1, 1);
     let mut refused = |spec| played.create(1, spec).unwrap_err().to_string();
-    assert!(refused(replicated(3)).contains("3 replicas need 3 nodes, and 2 can take one"));
+    assert!(refused(replicated(3)).contains("3 replicas need 3 nodes, and 1 can take one"));
     assert!(refused(replicated(4)).contains("from 1 to 3"));
     let replica_policy = ReplicaPolicy { rebuild_bandwidth: Some(Bytes(0)), ..ReplicaPolicy::default() };
     assert!(refused(VolumeSpec { replica_policy, ..replicated(2) }).contains("leave it out"));
