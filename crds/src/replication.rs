@@ -36,6 +36,21 @@ pub struct Replication {
     /// that node has room. The number of replicas stays the same.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follow_pod: bool,
+    /// Name of a group of volumes whose only replicas, and otherwise targets, are kept on different nodes, or
+    /// `none`. The name of a claim's group counts within its namespace. Absent: the claims of one
+    /// StatefulSet's claim template are a group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 253))]
+    #[x_kube(validation = Rule::new("self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')").message(
+        "spec.replication.spreadGroup must be a name of lower-case letters, digits, '-' and '.', or none"))]
+    pub spread_group: Option<String>,
+    /// StorageNode that is to have a replica and the target. An only replica leaves it only for a drain or a
+    /// disk's replacement, and then returns. The class parameter `strictLocality` sets it to the pod's node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 253))]
+    #[x_kube(validation = Rule::new("self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')").message(
+        "spec.replication.pinnedNode must be the name of a StorageNode"))]
+    pub pinned_node: Option<String>,
 }
 
 /// Settings for volumes that have none of their own. An absent field stays as `kubectl basalt replication`

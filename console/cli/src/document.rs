@@ -66,6 +66,9 @@ pub(crate) fn volume(volume: &Volume) -> Value {
     let named = spec.allowed_hosts.0.iter().map(|host| host.as_str());
     document["hosts"] = json!(std::collections::BTreeSet::from_iter(named.chain(with_secret)));
     document["limits"] = limits(&policy.limits);
+    document["spreadGroup"] = json!(spec.replica_policy.group);
+    document["pinnedNode"] = json!(spec.replica_policy.pinned_node);
+    document["nodeProblem"] = json!(problem(volume.node_problem.as_ref()));
     document["checksums"] = json!(spec.has_checksums());
     document["writeCache"] = json!(if policy.unsafe_write_cache { "Unsafe" } else { "WriteThrough" });
     document["scrubIntervalSeconds"] = json!(policy.scrub_seconds());
@@ -315,6 +318,7 @@ pub(crate) mod tests {
             claim_record: None,
             reverts: None,
             scrub_request: None,
+            node_problem: None,
             integrity: None,
             replication: None,
             created_at: Timestamp(0),

@@ -99,6 +99,10 @@ fn plan(volume: &Volume, from: &NodeName, to: &Node, pool: Option<&PoolName>) ->
         !volume.spec.replica_policy.follow_pod,
         "the replicas of volume {name} follow its pod: move the pod instead"
     );
+    ensure!(
+        volume.spec.replica_policy.pinned_node.is_none(),
+        "volume {name} is pinned to a node: change its spec.replication.pinnedNode instead"
+    );
     let selector = Selector { node: None, ..volume.spec.selector.clone() };
     let allowed = to.spec.pools.iter().filter(|(pool, spec)| selector.chooses(node, pool, spec));
     let allowed: Vec<_> = allowed.map(|(pool, _)| pool).collect();

@@ -264,6 +264,7 @@ fn draw(volume: &Volume) -> String {
     if let (Some(reason), Some(message)) = document::why(state) {
         lines.push(format!("{reason}: {message}"));
     }
+    lines.extend(volume.node_problem.iter().map(|it| format!("{}: {}", it.reason, it.message)));
     if let Some(set) = &volume.replication {
         let problems = set.misplaced.iter().chain(&set.cut_link);
         lines.extend(problems.map(|problem| format!("{}: {}", problem.reason, problem.message)));

@@ -2,7 +2,9 @@
 
 use crate::api::{Read, ReplyTo};
 use basalt_clock::Instant;
-use basalt_model::{CommittedSpace, MemberId, NodeName, Placement, RequestId, Revision, VolumeId};
+use basalt_model::{
+    CommittedSpace, GroupName, GroupPlan, MemberId, NodeName, Placement, RequestId, Revision, VolumeId,
+};
 use std::collections::BTreeMap;
 
 /// Reason why a command was proposed.
@@ -56,6 +58,8 @@ pub(crate) struct Proposal {
     pub(crate) purpose: Purpose,
     /// Space of pools that the command will take.
     pub(crate) reserved: Vec<(Placement, CommittedSpace)>,
+    /// Spread group to which the command adds a member, and that member's node.
+    pub(crate) joins: Option<(GroupName, NodeName)>,
 }
 
 /// Proposals in flight, by log index.
@@ -122,6 +126,15 @@ impl Proposals {
 
     pub(crate) fn has(&self, topic: &Topic) -> bool {
         self.by_topic.contains_key(topic)
+    }
+
+    /// Returns the members that the proposals in flight add to spread groups.
+    pub(crate) fn groups(&self) -> GroupPlan {
+        let mut plan = GroupPlan::default();
+        for (group, node) in self.by_index.values().filter_map(|proposal| proposal.joins.as_ref()) {
+            plan.add(group, node);
+        }
+        plan
     }
 
     /// Returns the pool space that the proposals in flight will claim.

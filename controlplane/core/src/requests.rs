@@ -65,9 +65,10 @@ impl<D: Disk> Member<D> {
             let reused = Reply::Failed(RequestError::Refused(Refusal::RequestIdReused));
             return self.reply(reply_to, if known == digest { done } else { reused });
         }
-        let reserved = self.proposals.reserved();
+        let (me, reserved, groups) =
+            (&self.config.member, self.proposals.reserved(), self.proposals.groups());
         let pools = self.scheduling.as_ref().map(|scheduling| scheduling.scheduler.pools());
-        match self.state.compose_indexed(&self.config.member, &reserved, pools, &mut self.random, &mutation) {
+        match self.state.compose_indexed(me, &reserved, &groups, pools, &mut self.random, &mutation) {
             Ok(composed) => self.propose_client(key, composed.body, composed.reserved, reply_to),
             Err(refusal) if confirmed => self.fail(reply_to, RequestError::Refused(refusal)),
             Err(_) => {
@@ -119,6 +120,7 @@ impl<D: Disk> Member<D> {
         purpose: Purpose,
         reserved: Vec<(Placement, CommittedSpace)>,
     ) -> Result<(), ProposeError> {
+        let joins = body.joined_group();
         let command = Command::new(self.now.wall, key, body);
         let bytes = command.encode().map_err(|error| {
             tracing::error!(%error, "a command cannot be encoded");
@@ -127,7 +129,7 @@ impl<D: Disk> Member<D> {
         let index = self.group.propose(bytes)?;
         let deadline = self.now.monotonic + self.config.timing.request_timeout;
         let term = self.group.status().term;
-        let replaced = self.proposals.insert(index, Proposal { term, deadline, purpose, reserved });
+        let replaced = self.proposals.insert(index, Proposal { term, deadline, purpose, reserved, joins });
         if let Some(replaced) = replaced {
             // Another leader's entry has overwritten that index, so the old proposal can never commit.
             self.answer_lost(replaced);

@@ -47,6 +47,7 @@ impl State {
         if spec.replicas_rise {
             self.level.allows(FeatureLevel::DEFAULT_REPLICAS)?;
         }
+        spec.replica_policy.level().map_or(Ok(()), |needed| self.level.allows(needed))?;
         match spec.replicas {
             0 => Err(Refusal::OutOfRange { field: Field::Replicas, rule: Rule::AtLeastOne }),
             1..=Replication::COUNT_MAX => Ok(spec.replica_policy.check()?),

@@ -1,6 +1,7 @@
 //! Commands: the only way to change a state. They are versioned and complete: nothing is decided when they
 //! are applied.
 
+mod groups;
 mod levels;
 mod member;
 
@@ -316,6 +317,7 @@ impl Body {
     /// it can also raise an older state to the floor.
     pub(crate) fn level(&self) -> FeatureLevel {
         match self {
+            _ if let Some(level) = self.replica_policy().and_then(crate::ReplicaPolicy::level) => level,
             Body::CreateVolume(create) if create.spec.replicas_rise => FeatureLevel::DEFAULT_REPLICAS,
             Body::CreateVolume(create) => FeatureLevel(create.spec.settings.level()),
             Body::UpdateVolume { change, .. } => FeatureLevel(change.settings.level()),

@@ -26,6 +26,7 @@ impl Default for Volume {
             identity: VolumeIdentity::of(NIL),
             placement: unplaced(),
             replication: None,
+            node_problem: None,
             restored_from: None,
             key: None,
             epoch: Epoch::default(),

@@ -141,6 +141,10 @@ string_id!(
     PoolName, "pool name", max 63, "lower-case letters, digits, '-' and '.'", is_dns_subdomain
 );
 string_id!(
+    /// The name of a spread group: volumes that placement keeps on different nodes.
+    GroupName, "spread group", max 317, "visible ASCII characters", is_visible_ascii
+);
+string_id!(
     /// The UID of the Kubernetes object that stands for a node or volume.
     ObjectUid, "object UID", max 128, "visible ASCII characters", is_visible_ascii
 );

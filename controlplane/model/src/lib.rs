@@ -70,9 +70,9 @@ pub use data::{
 };
 pub use desired::SentStates;
 pub use ids::{
-    BootId, Bytes, ClusterId, DiskId, DiskPath, Epoch, HostId, HostNqn, Incarnation, InstanceId, InvalidName,
-    MemberId, NodeName, ObjectUid, PoolId, PoolName, RequestId, Revision, RunningTime, SnapshotName,
-    Timestamp, VolumeId, VolumeName,
+    BootId, Bytes, ClusterId, DiskId, DiskPath, Epoch, GroupName, HostId, HostNqn, Incarnation, InstanceId,
+    InvalidName, MemberId, NodeName, ObjectUid, PoolId, PoolName, RequestId, Revision, RunningTime,
+    SnapshotName, Timestamp, VolumeId, VolumeName,
 };
 pub use keys::{Key, KeyChange, KeyRefusal, KeyStage, KeyUser, KeyView};
 pub use measurements::MeasurementPacer;
@@ -85,7 +85,7 @@ pub use nodes::{
     SocketObserved, Tombstone, UnknownReason, space,
 };
 pub use placement::{
-    BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, PoolIndex,
+    BalanceRefusal, BalanceRequest, BalanceView, GroupPlan, Move, MoveKind, MoveStage, MoveView, PoolIndex,
     RebalanceView,
 };
 pub use refusal::Refusal;

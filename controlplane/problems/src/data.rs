@@ -89,7 +89,9 @@ impl Data<'_> {
                 let cut = self.set.and_then(|set| set.cut_link.as_ref());
                 let cut = cut.map(|problem| Finding::reported(&self.subject, problem));
                 let all: Vec<_> = [unapplied, cut, self.misplaced()].into_iter().flatten().collect();
-                if all.is_empty() { Vec::from_iter(self.change(volume)) } else { all }
+                let mut all = if all.is_empty() { Vec::from_iter(self.change(volume)) } else { all };
+                all.extend(volume.node_problem.iter().map(|it| Finding::reported(&self.subject, it)));
+                all
             }
             _ => Vec::from_iter(self.of_state()),
         }

@@ -331,6 +331,13 @@ fn a_placed_volume_is_not_told_to_correct_its_immutable_topology() {
 }
 
 #[test]
+fn a_volume_without_a_mirror_reports_that_it_shares_its_node() {
+    let mut world = World::new();
+    world.volume.node_problem = problem("NodeShared", "with another volume");
+    world.has(&["warning volume db: NodeShared"]);
+}
+
+#[test]
 fn a_replica_that_blocks_a_drain_is_no_entry_of_its_own() {
     let mut world = World::new();
     world.volume.replication = replicas(&[("n1", ReplicaRole::InSync, VolumeHealth::Online)]);

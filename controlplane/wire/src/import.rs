@@ -57,6 +57,7 @@ pub(crate) fn decode(import: &api::SnapshotImport, checksums: bool) -> Result<Im
             thin: import.thin,
             checksums,
         }),
+        group: None,
     })
 }
 
@@ -81,8 +82,13 @@ mod tests {
         assert_eq!(decode_request(&message), Ok(request));
         assert!(decode_request(&api::ImportSnapshotRequest { key_check: Some(vec![]), ..message }).is_err());
         let reserved = Some(Demand { size: Bytes(5), thin: true, checksums: true });
-        let import =
-            Import { base: Some(VolumeId::from_random(1)), block_size: Some(512), data: Bytes(3), reserved };
+        let import = Import {
+            base: Some(VolumeId::from_random(1)),
+            block_size: Some(512),
+            data: Bytes(3),
+            reserved,
+            group: None,
+        };
         assert_eq!(decode(&encode(&import), true), Ok(import));
     }
 }

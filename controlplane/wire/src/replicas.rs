@@ -7,26 +7,30 @@ use basalt_model::{
 use basalt_proto::api;
 
 use crate::volume::{decode_health, decode_placement, encode_health, encode_placement};
-use crate::{WireError, at_most, decode_problem, encode_problem, name, required};
+use crate::{WireError, at_most, decode_problem, encode_problem, name, optional_name, required, text};
 
 /// Encodes the rules for the replicas of a volume.
 pub fn encode_policy(policy: &ReplicaPolicy) -> api::ReplicaPolicy {
     api::ReplicaPolicy {
         spread_label: policy.spread_label.clone(),
         follow_pod: policy.follow_pod,
+        group: text(policy.group.as_ref()),
+        pinned_node: text(policy.pinned_node.as_ref()),
         replace_after_ms: policy.replace_after.map(|time| time.0),
         rebuild_bytes_per_second: policy.rebuild_bandwidth.map(|bytes| bytes.0),
     }
 }
 
 /// Decodes the rules for the replicas of a volume.
-pub fn decode_policy(policy: api::ReplicaPolicy) -> ReplicaPolicy {
-    ReplicaPolicy {
+pub fn decode_policy(policy: api::ReplicaPolicy) -> Result<ReplicaPolicy, WireError> {
+    Ok(ReplicaPolicy {
+        group: optional_name("replica_policy.group", &policy.group)?,
+        pinned_node: optional_name("replica_policy.pinned_node", &policy.pinned_node)?,
         spread_label: policy.spread_label,
         follow_pod: policy.follow_pod,
         replace_after: policy.replace_after_ms.map(RunningTime),
         rebuild_bandwidth: policy.rebuild_bytes_per_second.map(Bytes),
-    }
+    })
 }
 
 /// Encodes the cluster's rules for repairs.
@@ -152,6 +156,17 @@ pub(crate) mod tests {
     use basalt_model::{Placement, Problem, VolumeHealth};
 
     use super::*;
+
+    pub(crate) fn policy() -> ReplicaPolicy {
+        ReplicaPolicy {
+            spread_label: Some("rack".into()),
+            replace_after: Some(RunningTime(2)),
+            follow_pod: true,
+            group: "shop/data-db".parse().ok(),
+            pinned_node: "n3".parse().ok(),
+            rebuild_bandwidth: Some(Bytes(3)),
+        }
+    }
 
     pub(crate) fn replication() -> Replication {
         let problem = |reason: &str| Some(Problem { reason: reason.into(), message: "m".into() });

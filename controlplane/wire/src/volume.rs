@@ -35,6 +35,7 @@ pub fn encode(volume: &Volume) -> api::Volume {
             provisioned: volume.provisioned,
             attachments: Some(attachment::encode(&volume.attachments)),
             blank: volume.blank,
+            node_problem: volume.node_problem.as_ref().map(encode_problem),
             integrity: volume.integrity.as_ref().map(integrity::encode),
             scrub_request: volume.scrub_request,
             sockets: socket::encode(&volume.sockets),
@@ -78,6 +79,7 @@ pub fn decode(volume: api::Volume) -> Result<Volume, WireError> {
         provisioned: status.provisioned,
         attachments: attachment::decode(&status.attachments.unwrap_or_default())?,
         blank: status.blank,
+        node_problem: status.node_problem.map(decode_problem),
         integrity: status.integrity.map(integrity::decode).transpose()?,
         scrub_request: status.scrub_request,
         claim_record: Some(volume.claim_record).filter(|record| !record.is_empty()).map(Into::into),
@@ -198,7 +200,7 @@ pub fn decode_spec(spec: api::VolumeSpec) -> Result<VolumeSpec, WireError> {
         size: Bytes(spec.size_bytes),
         replicas: spec.replicas.try_into().map_err(|_| WireError::Range { field: "spec.replicas" })?,
         replicas_rise: spec.replicas_rise,
-        replica_policy: spec.replica_policy.map(replicas::decode_policy).unwrap_or_default(),
+        replica_policy: spec.replica_policy.map(replicas::decode_policy).transpose()?.unwrap_or_default(),
         thin: spec.thin,
         encrypted: spec.encrypted,
         allowed_hosts: decode_hosts("spec.allowed_hosts", &spec.allowed_hosts)?,
@@ -250,7 +252,7 @@ pub fn decode_change(request: api::UpdateVolumeRequest) -> Result<VolumeChange, 
         reclaim: request.reclaim_policy.map(|value| decode_reclaim("reclaim_policy", value)).transpose()?,
         size: request.size_bytes.map(Bytes),
         replicas: count.map_err(|_| WireError::Range { field: "replicas" })?,
-        replica_policy: request.replica_policy.map(replicas::decode_policy),
+        replica_policy: request.replica_policy.map(replicas::decode_policy).transpose()?,
         ..policy.decode()?
     })
 }
@@ -424,7 +426,7 @@ fn problem(reason: &ProblemReason, message: &str) -> api::Problem {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use basalt_model::{ClusterId, ReplicaPolicy, RunningTime, VolumeId};
+    use basalt_model::{ClusterId, VolumeId};
 
     use super::*;
     use crate::policy::tests::full_policy;
@@ -440,12 +442,7 @@ mod tests {
                 size: Bytes(10),
                 replicas: 3,
                 replicas_rise: true,
-                replica_policy: ReplicaPolicy {
-                    spread_label: Some("rack".into()),
-                    replace_after: Some(RunningTime(2)),
-                    follow_pod: true,
-                    rebuild_bandwidth: Some(Bytes(3)),
-                },
+                replica_policy: replicas::tests::policy(),
                 thin: true,
                 encrypted: true,
                 allowed_hosts: AllowedHosts(BTreeSet::from(["*".parse().unwrap()])),
@@ -490,6 +487,7 @@ mod tests {
             attachments: attachment::tests::attachments(),
             blank: true,
             scrub_request: Some(8),
+            node_problem: Some(Problem { reason: "NodeShared".into(), message: "m".into() }),
             integrity: Some(integrity::tests::summary()),
             claim_record: Some("{}".into()),
             reverts: Some(reverts()),

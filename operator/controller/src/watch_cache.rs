@@ -278,6 +278,7 @@ pub(crate) mod tests {
             claim_record: None,
             reverts: None,
             scrub_request: None,
+            node_problem: None,
             integrity: None,
             replication: None,
             created_at: Timestamp(0),

@@ -41,8 +41,7 @@ impl Identity for Driver {
         let kinds = [
             Type::Service(Service { r#type: service::Type::ControllerService.into() }),
             Type::Service(Service { r#type: service::Type::GroupControllerService.into() }),
-            // No volume is bound to a node, but only this capability makes the provisioner name the first
-            // pod's node.
+            // Only this capability makes the provisioner name the first pod's node, and pass a topology on.
             Type::Service(Service { r#type: service::Type::VolumeAccessibilityConstraints.into() }),
             Type::VolumeExpansion(VolumeExpansion { r#type: volume_expansion::Type::Online.into() }),
         ];

@@ -2,12 +2,13 @@
 //!
 //! The provisioner publishes a class's capacity for each registered node. The cluster autoscaler tries a pod
 //! on an imagined node, which none of those objects selects (`nodeHasAccess` in Kubernetes'
-//! `pkg/scheduler/framework/plugins/volumebinding/binder.go`). The capacity is the same on all nodes, so one
-//! object of each class is copied with a wider selector.
+//! `pkg/scheduler/framework/plugins/volumebinding/binder.go`). So one object of each class is copied with a
+//! wider selector. It is the one with the least room: under strict locality the nodes differ, and a larger
+//! copy would send pods to nodes without room.
 
 use std::collections::BTreeMap;
 
-use basalt_crds::StorageClusterSpec;
+use basalt_crds::{Size, StorageClusterSpec};
 use k8s_openapi::api::storage::v1::CSIStorageCapacity;
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
@@ -24,13 +25,15 @@ pub fn changes(spec: &StorageClusterSpec, present: &[CSIStorageCapacity]) -> BTr
     let is_source = |it: &&CSIStorageCapacity| {
         spec.capacity_tracking && it.owner_references().iter().any(|owner| owner.name == SOURCE)
     };
-    let sources =
-        BTreeMap::from_iter(present.iter().filter(is_source).map(|it| (&it.storage_class_name, it)));
+    let mut sources = Vec::from_iter(present.iter().filter(is_source));
+    sources.sort_by_key(|it| (&it.storage_class_name, largest_volume(it)));
+    sources.dedup_by_key(|it| &it.storage_class_name);
     let mut copies: BTreeMap<_, _> =
         present.iter().map(|it| (it.name_any(), it)).filter(|(name, _)| name.starts_with(PREFIX)).collect();
     let sizes = |it: &CSIStorageCapacity| (it.capacity.clone(), it.maximum_volume_size.clone());
     let (nodes, mut changes) = (served_nodes(spec), BTreeMap::new());
-    for (class, source) in sources {
+    for source in sources {
+        let class = &source.storage_class_name;
         // The selector of an object is immutable.
         let name = format!("{PREFIX}{}", digest(&format!("{class} {nodes}")));
         if copies.remove(&name).map(sizes) != Some(sizes(source)) {
@@ -48,6 +51,12 @@ pub fn changes(spec: &StorageClusterSpec, present: &[CSIStorageCapacity]) -> BTr
     changes
 }
 
+/// Returns the size in bytes of the largest volume that an object has room for.
+fn largest_volume(object: &CSIStorageCapacity) -> Option<u64> {
+    let size = object.maximum_volume_size.as_ref().or(object.capacity.as_ref())?;
+    Size::Text(size.0.clone()).exact_bytes()
+}
+
 /// Returns the selector of the nodes that get the CSI node service.
 fn served_nodes(spec: &StorageClusterSpec) -> Value {
     let mut selector = scheduling::real_machines();
@@ -58,4 +67,25 @@ fn served_nodes(spec: &StorageClusterSpec) -> Value {
         all.push(is_linux);
     }
     selector
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_copy_promises_no_node_more_than_it_has() {
+        let spec = StorageClusterSpec { capacity_tracking: true, ..StorageClusterSpec::default() };
+        let source = |largest: &str| {
+            let owner = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": SOURCE, "uid": "u"});
+            let metadata = json!({"name": largest, "ownerReferences": [owner]});
+            let object =
+                json!({"metadata": metadata, "storageClassName": "local", "maximumVolumeSize": largest});
+            serde_json::from_value(object).unwrap()
+        };
+        for (sizes, least) in [(["1Gi", "900Mi", "2Gi"], "900Mi"), (["1Gi", "0", "2Gi"], "0")] {
+            let copies = changes(&spec, &sizes.map(source)).into_values().flatten();
+            assert_eq!(Vec::from_iter(copies.map(|copy| copy["maximumVolumeSize"].clone())), [least]);
+        }
+    }
 }

@@ -53,6 +53,9 @@ pub struct VolumeSettings {
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) annotations: BTreeMap<String, String>,
     trash_retention: Option<Retention>,
+    /// Value of the field. The control plane has only the group that follows from it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    spread_group: Option<String>,
 }
 
 /// PersistentVolume with a claim.
@@ -206,7 +209,8 @@ impl VolumeSettings {
         let mut annotations = object.metadata.annotations.clone().unwrap_or_default();
         annotations.retain(|key, _| DRIVER_KEYS.contains(&key.as_str()));
         let labels = object.metadata.labels.clone().unwrap_or_default();
-        Self { labels, annotations, trash_retention: object.spec.trash_retention.clone() }
+        let spread_group = crate::spread_group::stated(object).map(str::to_owned);
+        Self { labels, annotations, trash_retention: object.spec.trash_retention.clone(), spread_group }
     }
 
     /// Returns the claim that the object's annotation names.
@@ -217,7 +221,9 @@ impl VolumeSettings {
 
     /// Returns the fields of an object's `spec` that say how a volume behaves, with nulls for absent ones.
     pub(crate) fn spec(&self, spec: &VolumeSpec) -> BTreeMap<&'static str, Value> {
-        let mut fields = crate::settings::fields(spec);
+        let mut stated = spec.clone();
+        stated.replica_policy.group = self.spread_group.as_ref().and_then(|name| name.parse().ok());
+        let mut fields = crate::settings::fields(&stated);
         fields.insert("trashRetention", json!(self.trash_retention));
         fields
     }
@@ -254,7 +260,10 @@ impl VolumeSettings {
             "metadata": {"name": volume.name, "labels": self.labels, "annotations": annotations},
             "spec": fields,
         }))?;
-        let is_same = |asked| spec.change_to(&asked) == VolumeChange::default();
+        let is_same = |mut asked: VolumeSpec| {
+            asked.replica_policy.group.clone_from(&spec.replica_policy.group);
+            spec.change_to(&asked) == VolumeChange::default()
+        };
         let fits = crate::volume_spec(&object.spec).is_ok_and(is_same);
         (fits && volume.attachments.sockets().next().is_none())
             .then_some(object)

@@ -22,12 +22,13 @@ pub(crate) fn observe(present: &Volume, status: &mut VolumeStatus, conditions: &
     status.desired_replicas = Some(wanted.into());
     status.in_sync = Some(format!("{in_sync}/{wanted}"));
     status.epoch_cause = set.and_then(|set| Some(target_change(set.last_move.as_ref()?).to_owned()));
-    if !present.is_replicated() || present.state == VolumeState::Creating {
+    if present.state == VolumeState::Creating {
         return;
     }
     let count = format!("{in_sync} of {wanted} replicas are in sync and in service");
     let is_redundant = present.replicas().suffices(Need::Redundancy(wanted.into()), |_| true);
     match &present.state {
+        _ if !present.is_replicated() => (),
         VolumeState::Degraded { reason, message } => {
             let reason = camel_case(reason.as_str()).unwrap_or("ReplicaMissing");
             conditions.set(REDUNDANT, Status::False, reason, message);
@@ -36,18 +37,25 @@ pub(crate) fn observe(present: &Volume, status: &mut VolumeStatus, conditions: &
         _ if !is_redundant => conditions.set(REDUNDANT, Status::False, "ReplicaMissing", count),
         _ => conditions.set(REDUNDANT, Status::True, "InSync", count),
     }
-    let Some(set) = set else { return };
-    for (type_, problem, fine) in [
-        (PLACED, &set.misplaced, "the placement satisfies the replica count, the spread rule and all drains"),
-        (REACHED, &set.cut_link, "no host is cut off from the target"),
-    ] {
-        match problem {
-            Some(Problem { reason, message }) => {
-                let reason = camel_case(reason.as_str()).unwrap_or("Problem");
-                conditions.set(type_, Status::False, reason, message);
-            }
-            None => conditions.set(type_, Status::True, type_, fine),
+    let (policy, set) = (&present.spec.replica_policy, set.filter(|_| present.is_replicated()));
+    if set.is_some() || policy.group.is_some() || policy.pinned_node.is_some() {
+        let problem = set.and_then(|set| set.misplaced.as_ref()).or(present.node_problem.as_ref());
+        let fine = "the placement satisfies the replica count, the spread rule and all drains";
+        report(conditions, PLACED, problem, fine);
+    }
+    if let Some(set) = set {
+        report(conditions, REACHED, set.cut_link.as_ref(), "no host is cut off from the target");
+    }
+}
+
+/// Sets a condition that holds unless there is a problem.
+fn report(conditions: &mut Conditions<'_>, type_: &'static str, problem: Option<&Problem>, fine: &str) {
+    match problem {
+        Some(Problem { reason, message }) => {
+            let reason = camel_case(reason.as_str()).unwrap_or("Problem");
+            conditions.set(type_, Status::False, reason, message);
         }
+        None => conditions.set(type_, Status::True, type_, fine),
     }
 }
 

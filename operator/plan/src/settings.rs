@@ -7,7 +7,7 @@ use basalt_crds::limits::{Limits, parse_rate};
 use basalt_crds::replication::Replication;
 use basalt_crds::volume::{Topology, Transport, VolumeSpec, WriteCache};
 use basalt_crds::{Size, ZONE_LABEL, format_bytes};
-use basalt_model::{IoLimits, NodeName, PoolName, Retention, RunningTime, VolumePolicy};
+use basalt_model::{IoLimits, NodeName, PoolName, Retention, RunningTime, VolumeName, VolumePolicy};
 use serde_json::{Value, json};
 
 use crate::InvalidSpec;
@@ -29,6 +29,7 @@ pub const PARAMETERS: &[&str] = &[
     "rebuildBandwidth",
     "replaceAfter",
     "followPod",
+    "spreadGroup",
 ];
 
 /// Flags of `create volume` and `change volume`: the parameter, the flag, the placeholder of its value, its
@@ -81,6 +82,10 @@ pub fn set(spec: &mut Value, name: &str, text: &str) -> Result<bool, String> {
         }
         "followPod" => spec["replication"][name] = boolean(text)?.into(),
         "spreadLabel" => spec["replication"][name] = text.into(),
+        "spreadGroup" => {
+            let wanted = "a name of lower-case letters, digits, '-' and '.', or none";
+            spec["replication"][name] = text_if(VolumeName::new(text).is_ok(), wanted)?;
+        }
         "rebuildBandwidth" => {
             let is_valid = Size::Text(text.to_owned()).bytes().is_ok();
             spec["replication"][name] = text_if(is_valid, "bytes per second, for example 100Mi")?;
@@ -113,12 +118,15 @@ pub fn boolean(text: &str) -> Result<bool, &'static str> {
 /// changed since counts only if it was stated; the caller compares `thin`.
 #[must_use]
 pub fn describes(asked: &VolumeSpec, present: &VolumeSpec) -> bool {
+    // The pinned node comes from the pod, and not from a parameter.
+    let rules =
+        |it: &VolumeSpec| Replication { pinned_node: None, ..it.replication.clone().unwrap_or_default() };
     asked.encrypted == present.encrypted
         && asked.cache.unwrap_or(true) == present.cache.unwrap_or(true)
         && asked.write_cache == present.write_cache
         && (asked.checksums.is_none() || asked.checksums == present.checksums)
         && (asked.scrub_interval.is_none() || asked.scrub_interval == present.scrub_interval)
-        && asked.replication.clone().unwrap_or_default() == present.replication.clone().unwrap_or_default()
+        && rules(asked) == rules(present)
         && asked.topology.clone().unwrap_or_default() == present.topology.clone().unwrap_or_default()
         && asked.trash_retention == present.trash_retention
 }
@@ -145,6 +153,8 @@ pub fn fields(spec: &basalt_model::VolumeSpec) -> BTreeMap<&'static str, Value> 
     let replication = Replication {
         spread_label: rules.spread_label.clone(),
         follow_pod: rules.follow_pod,
+        spread_group: rules.group.as_ref().map(ToString::to_string),
+        pinned_node: rules.pinned_node.as_ref().map(ToString::to_string),
         replace_after: rules.replace_after.map(exact_time),
         rebuild_bandwidth: rules.rebuild_bandwidth.map(|limit| Size::Text(format_bytes(limit.0))),
     };

@@ -159,6 +159,10 @@ pub fn volume_spec(spec: &VolumeSpec) -> Result<model::VolumeSpec, InvalidSpec> 
         replica_policy: model::ReplicaPolicy {
             spread_label: replication.spread_label,
             follow_pod: replication.follow_pod,
+            group: crate::spread_group::of(replication.spread_group.as_deref(), None)?,
+            pinned_node: (replication.pinned_node.map(NodeName::new))
+                .map(|node| named("spec.replication.pinnedNode", node))
+                .transpose()?,
             replace_after: replace_after(replication.replace_after.as_deref())?,
             rebuild_bandwidth: bandwidth(replication.rebuild_bandwidth.as_ref())?,
         },

@@ -19,7 +19,9 @@ use crate::object::{Facts, Recorded};
 use crate::ownership::{self, Deletion, OwnershipError};
 use crate::ownership_reasons::deletion_draft;
 use crate::spec::{adopted_id, attachment, named, retention};
-use crate::{InvalidSpec, ObservedVolume, Plan, Progress, Seen, revert, sockets, volume_status};
+use crate::{
+    InvalidSpec, ObservedVolume, Plan, Progress, Seen, revert, sockets, spread_group, volume_status,
+};
 
 /// Relation between an object that is not being deleted and the control plane.
 #[derive(Debug)]
@@ -172,7 +174,11 @@ fn assess<'a>(
         Ok(found) => found,
     };
     let asked = named("metadata.name", VolumeName::new(facts.name))
-        .and_then(|name| Ok((name, restored_spec(object, found)?, adopted_id(&object.spec)?)))
+        .and_then(|name| {
+            let (spec, present) = (restored_spec(object, found)?, found.map(|present| &present.spec));
+            let spec = spread_group::join(spec, object, observed.proofs.level, present)?;
+            Ok((name, spec, adopted_id(&object.spec)?))
+        })
         .and_then(|asked| retention(&object.spec).map(|_| asked))
         .and_then(|asked| sockets::check(&object.spec).map(|()| asked))
         .and_then(|asked| {

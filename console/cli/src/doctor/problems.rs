@@ -50,7 +50,7 @@ pub(super) fn add(facts: &Facts, entries: &[Finding], name: &str, findings: &mut
 fn check(entry: &Finding) -> &'static str {
     match &*entry.reason {
         "Full" | "NearFull" | "NoPoolFits" | "OutOfSpace" => "room",
-        "ZoneShared" => "zones",
+        "NodeShared" | "NotLocal" | "ZoneShared" => "zones",
         "ListenFailed" | "Incomplete" => "ports",
         "DrainBlocked" | "KeyStuck" | "ReplacementBlocked" => "work",
         "NoRecord" | "OperatorDown" | "ScrubOverdue" | "ShareDown" | "ShareImpaired" | "VolumeGone" => {

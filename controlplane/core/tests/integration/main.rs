@@ -6,6 +6,7 @@ mod cluster;
 mod cordons;
 mod counts;
 mod floor;
+mod groups;
 mod measurements;
 mod replay;
 mod reservations;

@@ -32,11 +32,12 @@ impl Applier<'_> {
         key.into_iter().for_each(|key| self.add_key(key, request.key));
         let data = if base.is_some() { Bytes(0) } else { request.data.min(request.size) };
         let policy = VolumePolicy { checksums: demand.checksums, ..request.spec.policy().for_snapshots() };
+        let (block_size, group) = (Some(request.block_size), request.spec.replica_policy.group);
         let snapshot = Snapshot {
             uid,
             size: request.size,
             key,
-            import: Some(Import { base, block_size: Some(request.block_size), data, reserved: Some(demand) }),
+            import: Some(Import { base, block_size, data, reserved: Some(demand), group }),
             policy,
             epoch: self.state.issue_epoch(),
             ..Snapshot::new(id, name, request.volume, placement, self.command.issued_at, self.revision)

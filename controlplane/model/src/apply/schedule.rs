@@ -82,6 +82,7 @@ impl Applier<'_> {
             Step::Copies { count } => self.annotate(id, |known| known.internal.copies = *count),
             Step::Misplaced(problem) => self.annotate(id, |known| known.misplaced.clone_from(problem)),
             Step::CutLink(problem) => self.annotate(id, |known| known.cut_link.clone_from(problem)),
+            Step::NodeProblem(problem) => self.touch_volume(id, |it| it.node_problem.clone_from(problem)),
         }
     }
 

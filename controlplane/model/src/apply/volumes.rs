@@ -58,6 +58,7 @@ impl Applier<'_> {
             identity: create.identity.clone(),
             placement: create.placement.clone(),
             replication,
+            node_problem: None,
             restored_from: create.restored_from,
             key,
             epoch,

@@ -12,8 +12,8 @@ use crate::data::{Lifecycle, Need, RebuildSide, Replica, Replication, Volume, Vo
 use crate::ids::{Bytes, NodeName, PoolName, VolumeId};
 use crate::nodes::{CommittedSpace, Demand, Placement, Selector};
 use crate::placement::{
-    Arrivals, BalanceView, CopySize, Move, MoveKind, MoveStage, MoveView, Rebalance, RebalanceView, Request,
-    Service, Spread,
+    Arrivals, BalanceView, CopySize, GroupPlan, Move, MoveKind, MoveStage, MoveView, Rebalance,
+    RebalanceView, Request, Service, Spread,
 };
 use crate::scheduler::missing_host;
 use crate::state::State;
@@ -22,6 +22,9 @@ use std::collections::BTreeMap;
 
 /// Highest fill of the destination of a move in percent. Above it, the scheduler prefers other pools.
 const DESTINATION_PERCENT_MAX: u64 = 80;
+
+/// Obstacle of a move that would bring volumes of a spread group together.
+const CROWDS: &str = "the volume would share its node with more volumes of its spread group";
 
 /// Judgement of a move in the present state.
 #[derive(Debug, PartialEq, Eq)]
@@ -38,6 +41,8 @@ pub(crate) enum MoveReadiness {
 pub(crate) struct Arriving {
     reserved: BTreeMap<Placement, CommittedSpace>,
     data: Arrivals,
+    /// Nodes that the same moves choose for members of spread groups.
+    groups: GroupPlan,
 }
 
 /// Space that a new replica of a volume needs, with its snapshots.
@@ -67,7 +72,7 @@ impl Load {
 
 impl Arriving {
     pub(crate) fn new(state: &State, reserved: BTreeMap<Placement, CommittedSpace>) -> Self {
-        Self { reserved, data: state.pools().arrivals() }
+        Self { reserved, data: state.pools().arrivals(), groups: GroupPlan::default() }
     }
 
     /// Counts a new replica of a volume in.
@@ -76,6 +81,9 @@ impl Arriving {
         self.reserved.entry(to.clone()).or_default().add(state.pools().claim_of(to, load.demand));
         let data = self.data.entry(to.clone()).or_default();
         data.0 = data.0.saturating_add(load.data.most.0);
+        if volume.spec.replicas == 1 {
+            self.groups.relocate(volume.dataset(), &to.node);
+        }
     }
 }
 
@@ -94,6 +102,7 @@ impl State {
                 Ok(self.judge_copy(volume, from, to))
             }
             _ if volume.spec.replica_policy.follow_pod => Ok(skip("the volume follows its pod")),
+            _ if volume.spec.replica_policy.is_tied() => Ok(skip("the volume is pinned to its node")),
             MoveKind::Replica { from, to, .. } => self.judge_start(volume, stage, (from, to), arriving),
             MoveKind::Target { to, .. } => self.judge_target(volume, to),
         };
@@ -156,6 +165,10 @@ impl State {
         if replication.target != Some(successor.id) {
             check_steady(volume)?;
             self.check_successor(volume, &successor.placement)?;
+            let crowd = self.data.crowd_of(volume.id, GroupPlan::NONE);
+            if crowd.on(to) > crowd.beside() {
+                return Err(CROWDS.to_owned());
+            }
         }
         Ok(MoveReadiness::Advance(MoveStage::Done))
     }
@@ -176,8 +189,8 @@ impl State {
         }
     }
 
-    /// Checks that a replica may go to a pool: by the rules of placement, with headroom, and without the loss
-    /// of a zone.
+    /// Checks that a replica may go to a pool: by the rules of placement, with headroom, without the loss of
+    /// a zone, and without crowding its spread group.
     pub(super) fn check_destination(
         &self,
         volume: &Volume,
@@ -195,6 +208,11 @@ impl State {
         let spread = Spread::of(&self.nodes, label, volume.placements().filter(|at| *at != from));
         if spread.is_new(&self.nodes, from) && !spread.is_new(&self.nodes, to) {
             return Err("two replicas would share a zone");
+        }
+        let crowd = self.data.crowd_of(volume.id, &arriving.groups);
+        let spread = spread.avoiding(crowd);
+        if spread.crowding(&to.node) > crowd.beside() {
+            return Err(CROWDS);
         }
         let request = Request {
             selector: &Selector { node: None, ..volume.spec.selector.clone() },

@@ -277,14 +277,17 @@ impl<'a> Planner<'a> {
                 movable.push((volume, node, choices.map(|pool| pool.node).collect()));
             }
         }
+        movable.iter().for_each(|(volume, node, _)| self.arriving.groups.relocate(volume.dataset(), node));
         // A target whose replica moves needs a move too, because the scheduler may choose another successor.
         let mut changed: BTreeSet<usize> =
             (0..movable.len()).filter(|at| movable[*at].1 != movable[*at].0.placement.node).collect();
         let mut has_moved = true;
         while std::mem::take(&mut has_moved) {
-            for (position, (_, node, choices)) in movable.iter_mut().enumerate() {
+            for (position, (volume, node, choices)) in movable.iter_mut().enumerate() {
                 let count = |node: &NodeName| counts.get(node).map_or(0, |(_, after)| *after);
-                let best = choices.iter().min_by_key(|choice| count(choice));
+                let crowd = state.data.crowd_of(volume.id, &self.arriving.groups);
+                let apart = choices.iter().filter(|choice| crowd.on(choice) <= crowd.beside());
+                let best = apart.min_by_key(|choice| count(choice));
                 let Some(best) = best.filter(|best| count(best) + 1 < count(node)) else { continue };
                 if !changed.contains(&position) && self.plan.moves.len() + changed.len() >= Move::MAX {
                     self.plan.is_cut = true;
@@ -292,6 +295,7 @@ impl<'a> Planner<'a> {
                 }
                 counts.entry(node.clone()).and_modify(|(_, after)| *after -= 1);
                 counts.entry(best.clone()).and_modify(|(_, after)| *after += 1);
+                self.arriving.groups.relocate(volume.dataset(), best);
                 node.clone_from(best);
                 changed.insert(position);
                 has_moved = true;
@@ -310,7 +314,7 @@ impl<'a> Planner<'a> {
 /// Returns true if a volume is steady, and neither its specification nor its pod ties it to a node.
 fn is_free_to_leave(volume: &Volume, node: &NodeName) -> bool {
     check_steady(volume).is_ok()
-        && !volume.spec.replica_policy.follow_pod
+        && !volume.spec.replica_policy.is_tied()
         && volume.spec.selector.node.as_ref() != Some(node)
         && volume.attachments.all().all(|attachment| attachment.node != *node)
 }

@@ -1,20 +1,17 @@
 //! Composition of an import: the search for its pool (docs/internals/imports.md).
 
 use crate::command::Body;
-use crate::compose::{Composed, new_id};
+use crate::compose::{Composed, Site, new_id};
 use crate::data::{ImportRequest, ImportSnapshot, Snapshot};
 use crate::ids::{Bytes, NodeName, ObjectUid, SnapshotName};
-use crate::nodes::{CommittedSpace, Demand, NoFit, Placement, Selector};
+use crate::nodes::{Demand, NoFit, Placement, Selector};
 use crate::placement::{CopySize, Request, Service, Spread};
 use crate::refusal::Refusal;
-use crate::state::State;
 use basalt_clock::Random;
-use std::collections::BTreeMap;
 
 /// Chooses the id and the pool of an import.
 pub(super) fn compose(
-    state: &State,
-    reserved: &BTreeMap<Placement, CommittedSpace>,
+    site @ Site { state, .. }: Site<'_>,
     random: &mut dyn Random,
     name: SnapshotName,
     uid: Option<ObjectUid>,
@@ -27,8 +24,7 @@ pub(super) fn compose(
         None => {
             let base = state.check_import(&request)?;
             let may_convert = Snapshot::is_internal_owner(uid.as_ref());
-            let placement =
-                place_import(state, reserved, &request, base, may_convert).map_err(Refusal::NoFit)?;
+            let placement = place_import(site, &request, base, may_convert).map_err(Refusal::NoFit)?;
             let claim = state.pools().claim_of(&placement, request.demand(base));
             (placement.clone(), vec![(placement, claim)])
         }
@@ -39,8 +35,7 @@ pub(super) fn compose(
 
 /// Tries the pools of the base, then the preferred node, then all that the selector allows.
 fn place_import(
-    state: &State,
-    reserved: &BTreeMap<Placement, CommittedSpace>,
+    Site { state, reserved, groups, .. }: Site<'_>,
     request: &ImportRequest,
     base: Option<&Snapshot>,
     may_convert: bool,
@@ -52,6 +47,7 @@ fn place_import(
         iscsi: spec.iscsi,
         is_single: spec.replicas == 1,
     };
+    let crowd = state.data.crowd_for(&spec.replica_policy, base.map(|base| base.id), groups);
     let search = |node: Option<&NodeName>, base: Option<&Snapshot>| {
         let data = if base.is_some() { Bytes(0) } else { request.data.min(request.size) };
         // A thick volume is a full copy, unless its node may convert the import into it.
@@ -62,7 +58,7 @@ fn place_import(
             claimed: &|_| base.map(|base| base.reserved_for(demand)).unwrap_or_default(),
             reserved,
             arrivals: &arrivals,
-            spread: &Spread::default(),
+            spread: &Spread::default().avoiding(crowd),
             service,
             size: &|_| CopySize { least: data, most: data, shares: false },
             displaces_bases: false,
@@ -74,10 +70,11 @@ fn place_import(
             })
         })
     };
-    let pinned = spec.selector.node.as_ref();
+    let pinned = spec.replica_policy.pinned_node.as_ref().or(spec.selector.node.as_ref());
     if let Some(Ok(beside)) = base.map(|base| search(pinned, Some(base))) {
         return Ok(beside);
     }
     let preferred = spec.selector.preferred.as_ref().filter(|node| service.is_offered_by(&state.nodes, node));
-    search(pinned.or(preferred), None).or_else(|_| search(pinned, None))
+    let first = search(pinned.or(preferred), None).or_else(|_| search(pinned, None))?;
+    Ok(crowd.less_crowded(&first, || search(pinned, None).ok()).unwrap_or(first))
 }

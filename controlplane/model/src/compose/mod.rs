@@ -11,7 +11,7 @@ use crate::data::{
 use crate::ids::{Bytes, MemberId, NodeName, ObjectUid, SnapshotName, Timestamp, VolumeId, VolumeName};
 use crate::mutation::Mutation;
 use crate::nodes::{CommittedSpace, Demand, NoFit, Placement, Selector};
-use crate::placement::{CopySize, PoolIndex, Request, Service, Spread};
+use crate::placement::{CopySize, GroupPlan, PoolIndex, Request, Service, Spread};
 use crate::refusal::Refusal;
 use crate::state::{Member, State};
 use basalt_clock::Random;
@@ -42,6 +42,8 @@ pub(crate) struct Site<'a> {
     state: &'a State,
     /// Space of the commands that are proposed and not applied yet.
     reserved: &'a BTreeMap<Placement, CommittedSpace>,
+    /// Members of spread groups that those commands add.
+    groups: &'a GroupPlan,
     index: Option<&'a PoolIndex>,
 }
 
@@ -81,19 +83,21 @@ impl State {
         random: &mut dyn Random,
         mutation: &Mutation,
     ) -> Result<Composed, Refusal> {
-        self.compose_indexed(me, reserved, None, random, mutation)
+        self.compose_indexed(me, reserved, GroupPlan::NONE, None, random, mutation)
     }
 
     /// Same as [`Self::compose`]. With an index, a new volume is placed from a shortlist of the pools.
+    /// `groups` has the members of spread groups that the commands in flight add.
     pub fn compose_indexed(
         &self,
         me: &Member,
         reserved: &BTreeMap<Placement, CommittedSpace>,
+        groups: &GroupPlan,
         index: Option<&PoolIndex>,
         random: &mut dyn Random,
         mutation: &Mutation,
     ) -> Result<Composed, Refusal> {
-        let site = Site { state: self, reserved, index };
+        let site = Site { state: self, reserved, groups, index };
         let body = match mutation.clone() {
             Mutation::PutNode { name, uid, spec } => Body::PutNode { name, uid, spec },
             Mutation::DeleteNode { name, uid } => Body::DeleteNode { name, uid },
@@ -121,7 +125,7 @@ impl State {
                 return create_snapshot(site, random, name, uid, volume, adopt);
             }
             Mutation::ImportSnapshot { name, uid, request } => {
-                return import::compose(self, reserved, random, name, uid, request);
+                return import::compose(site, random, name, uid, request);
             }
             Mutation::DeleteSnapshot { name, uid } => Body::DeleteSnapshot { name, uid },
             Mutation::ReleaseSnapshot { name, uid } => Body::ReleaseSnapshot { name, uid },
@@ -382,16 +386,18 @@ fn source_of<'a>(state: &'a State, name: &SnapshotName) -> Result<&'a Snapshot, 
 }
 
 /// Node of the member that is to take over: the one that the most hosts reach, then the one with the fewest
-/// targets.
+/// volumes of the spread group, then the one with the fewest targets.
 fn successor(state: &State, name: &VolumeName) -> Result<NodeName, Refusal> {
-    let (_, replication) = state.replicated(name)?;
+    let (volume, replication) = state.replicated(name)?;
+    let crowd = state.data.crowd_of(volume.id, GroupPlan::NONE);
     let others = replication.online_members().filter(|member| {
         Some(member.id) != replication.target
             && member.role == ReplicaRole::InSync
             && !state.nodes.sheds_targets(&member.placement)
     });
-    let best =
-        others.min_by_key(|member| (Reverse(member.hosts().count()), state.data.targets_on(member.node())));
+    let best = others.min_by_key(|member| {
+        (Reverse(member.hosts().count()), crowd.on(member.node()), state.data.targets_on(member.node()))
+    });
     let why = "no other replica is in sync on a node that takes targets; wait for a rebuild, or raise spec.replicas";
     let refusal = || ReplicaRefusal::CannotMove { volume: name.clone(), why: why.to_owned() };
     Ok(best.ok_or_else(refusal)?.node().clone())

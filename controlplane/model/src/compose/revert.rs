@@ -5,6 +5,7 @@ use crate::compose::{Composed, Site, create_volume};
 use crate::data::{RevertAction, RevertRequest, VolumeSpec};
 use crate::ids::{ObjectUid, VolumeName};
 use crate::nodes::{CommittedSpace, Placement, Selector};
+use crate::placement::GroupPlan;
 use crate::refusal::Refusal;
 use crate::state::State;
 use basalt_clock::Random;
@@ -22,6 +23,8 @@ pub(super) fn compose(
     let mut revert = RevertVolume { name, uid, request, incoming: None };
     let volume = state.to_revert(&revert)?;
     let mut spec = VolumeSpec { size: volume.size, source: None, ..volume.spec.clone() };
+    // The incoming volume takes the place of the present one, and gets these rules back with its name.
+    (spec.replica_policy.group, spec.replica_policy.pinned_node) = (None, None);
     let kept = state.data.kept_by(volume);
     match &revert.request.action {
         RevertAction::Discard => return Ok(Body::RevertVolume(revert).into()),
@@ -37,7 +40,7 @@ pub(super) fn compose(
     }
     let adopt = kept.map(|kept| kept.id);
     let composed = create_volume(
-        Site { state, reserved, index: None },
+        Site { state, reserved, groups: GroupPlan::NONE, index: None },
         random,
         volume.former_name(),
         None,

@@ -4,7 +4,7 @@ use super::Site;
 use crate::data::{ReplicaRefusal, Snapshot, VolumeSpec};
 use crate::ids::{Bytes, NodeName, PoolName};
 use crate::nodes::{CommittedSpace, Demand, NoFit, Placement, Selector};
-use crate::placement::{self, Arrivals, CopySize, Fit, PoolIndex, Request, Service, Spread};
+use crate::placement::{self, Arrivals, CopySize, Crowd, Fit, PoolIndex, Request, Service, Spread};
 use crate::refusal::Refusal;
 use crate::state::State;
 use basalt_clock::Random;
@@ -26,11 +26,12 @@ pub(super) struct Search<'a> {
     is_default: bool,
     demand: Demand,
     source: Option<&'a Snapshot>,
+    crowd: Crowd<'a>,
 }
 
 impl<'a> Search<'a> {
     pub(super) fn new(
-        Site { state, reserved, index }: Site<'a>,
+        Site { state, reserved, groups, index }: Site<'a>,
         spec: &'a VolumeSpec,
         is_default: bool,
         demand: Demand,
@@ -39,7 +40,9 @@ impl<'a> Search<'a> {
         let label = spec.replica_policy.spread_label.as_deref();
         let index = index.filter(|index| source.is_none() && index.covers(&spec.selector, label));
         let (arrivals, shortlist) = (state.pools().arrivals(), Default::default());
-        Self { state, reserved, index, arrivals, shortlist, fits: None, spec, is_default, demand, source }
+        let (crowd, fits) =
+            (state.data.crowd_for(&spec.replica_policy, source.map(|it| it.id), groups), None);
+        Self { state, reserved, index, arrivals, shortlist, fits, spec, is_default, demand, source, crowd }
     }
 
     /// Smallest block size among the pools that a later replica may go to.
@@ -57,7 +60,6 @@ impl<'a> Search<'a> {
     ) -> Result<Vec<Placement>, Refusal> {
         let asked: &'a Selector = &self.spec.selector;
         let preferred = preferred.filter(|node| self.service().is_offered_by(&self.state.nodes, node));
-        let pinned = asked.node.as_ref().or(preferred);
         if let Some(snapshot) = self.source {
             let named = |held: &Placement| {
                 asked.node.iter().all(|node| *node == held.node)
@@ -74,8 +76,9 @@ impl<'a> Search<'a> {
                 return Ok(vec![snapshot.placement.clone()]);
             }
         }
-        let first = self.next(pinned, &[]).or_else(|_| self.next(asked.node.as_ref(), &[]));
-        let mut chosen = vec![first.map_err(Refusal::NoFit)?];
+        let (first, is_target) = self.first(preferred).map_err(Refusal::NoFit)?;
+        let target = is_target.then(|| first.node.clone());
+        let mut chosen = vec![first];
         for found in 1..self.spec.replicas {
             match self.next(None, &chosen) {
                 Ok(placement) => chosen.push(placement),
@@ -93,10 +96,33 @@ impl<'a> Search<'a> {
                 let is_closed = !self.service().is_offered_by(&self.state.nodes, node);
                 let targets =
                     (placement::target_load(self.state.pools(), node), self.state.data.targets_on(node));
-                (Some(node) != pinned, is_closed, targets, random.next_u64())
+                (Some(node) != target.as_ref(), is_closed, self.crowd.on(node), targets, random.next_u64())
             });
         }
         Ok(chosen)
+    }
+
+    /// Chooses the pool of the first replica, and returns true if that is on a node which was asked for. The
+    /// `preferred` node gives way to one with fewer members of the volume's group.
+    fn first(&mut self, preferred: Option<&NodeName>) -> Result<(Placement, bool), NoFit> {
+        let (policy, required) = (&self.spec.replica_policy, self.spec.selector.node.as_ref());
+        if let Some(pinned) = &policy.pinned_node {
+            let found = self.next(Some(pinned), &[]);
+            if found.is_ok() || self.source.is_none() {
+                return Ok((found?, true));
+            }
+            // A restore begins beside its snapshot, and then moves to the pinned node, which must have room.
+            let source = self.source.take();
+            let has_room = self.next(Some(pinned), &[]);
+            self.source = source;
+            has_room?;
+        }
+        let (crowd, asked) = (self.crowd, required.or(preferred));
+        let first = self.next(asked, &[]).or_else(|_| self.next(required, &[]))?;
+        let other = crowd.less_crowded(&first, || self.next(required, &[]).ok());
+        let first = other.filter(|_| !policy.follow_pod).unwrap_or(first);
+        let is_asked = asked == Some(&first.node);
+        Ok((first, is_asked))
     }
 
     /// Returns the fewest replicas with which the volume may begin: a majority of a stated count.
@@ -126,7 +152,8 @@ impl<'a> Search<'a> {
     fn next(&mut self, node: Option<&NodeName>, chosen: &[Placement]) -> Result<Placement, NoFit> {
         let (state, spec, source) = (self.state, self.spec, self.source);
         let (pools, nodes) = (state.pools(), &state.nodes);
-        let spread = Spread::of(nodes, spec.replica_policy.spread_label.as_deref(), chosen);
+        let spread =
+            Spread::of(nodes, spec.replica_policy.spread_label.as_deref(), chosen).avoiding(self.crowd);
         let has_source = |node: &NodeName, pool: &PoolName| {
             source.is_none_or(|snapshot| {
                 snapshot.replicas().is_held_in(&Placement { node: node.clone(), pool: pool.clone() })
@@ -152,7 +179,10 @@ impl<'a> Search<'a> {
             let (found, _) = request.fits(pools, new.filter_map(|name| nodes.get(name)), has_source);
             fits.extend(found.into_iter().filter(Fit::is_flawless));
             let best = spread.choose(pools, fits.iter().filter(is_free));
-            if let Some(placement) = best.filter(|best| spread.is_best_zone(nodes, best, index)) {
+            let is_best = |best: &Placement| {
+                spread.is_best_zone(nodes, best, index) && spread.crowding(&best.node) == 0
+            };
+            if let Some(placement) = best.filter(is_best) {
                 return Ok(placement);
             }
         }

@@ -5,7 +5,7 @@
 //! reservation passes to that volume, or to the next import that has this one as its base.
 
 use super::{Data, Lifecycle, Snapshot, Volume, VolumeSpec};
-use crate::ids::{Bytes, ObjectUid, SnapshotName, VolumeId, VolumeName};
+use crate::ids::{Bytes, GroupName, ObjectUid, SnapshotName, VolumeId, VolumeName};
 use crate::nodes::{CommittedSpace, Demand, Placement};
 use crate::refusal_kind::RefusalKind;
 use basalt_ids::KeyCheck;
@@ -56,6 +56,9 @@ pub struct Import {
     pub data: Bytes,
     /// Space that is held for its volume.
     pub reserved: Option<Demand>,
+    /// Spread group of its volume. The import counts in that group while it holds the volume's space.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<GroupName>,
 }
 
 /// Reason why a command about an import is refused.

@@ -1,7 +1,7 @@
 //! Index that is derived from the rest of the state.
 
-use super::{DatasetRef, Kind, Lifecycle, Volume};
-use crate::ids::{NodeName, SnapshotName, VolumeId, VolumeName};
+use super::{DatasetRef, GroupNodes, Kind, Lifecycle, Volume};
+use crate::ids::{GroupName, NodeName, SnapshotName, VolumeId, VolumeName};
 use crate::nodes::{CommittedSpace, Placement};
 use crate::tables::{Table, edit};
 use basalt_desired::ReplicaRole;
@@ -40,6 +40,8 @@ pub(super) struct Index {
     pub(super) unmirrored: BTreeMap<NodeName, u32>,
     /// Number of volumes that a node shares with each of its peers.
     pub(super) peers: BTreeMap<NodeName, BTreeMap<NodeName, u32>>,
+    /// Members of each spread group, by [`DatasetRef::group_node`].
+    pub(super) groups: Table<GroupName, GroupNodes>,
     /// Rebuilds that are admitted.
     pub(super) rebuilds: BTreeMap<(RebuildSide, NodeName), u32>,
 }
@@ -60,6 +62,9 @@ impl Index {
         let claim = if adds { CommittedSpace::add } else { CommittedSpace::remove };
         if let Some(key) = &dataset.key {
             self.by_key.edit(key, list);
+        }
+        if let Some((group, node)) = dataset.group_node() {
+            self.groups.edit(group, |nodes| edit(nodes, node, list));
         }
         for replica in dataset.replicas.all().filter(|replica| !replica.in_sync) {
             edit(&mut self.arriving, replica.placement, list);

@@ -3,6 +3,7 @@
 mod attachment;
 mod dataset;
 mod expendable;
+mod group;
 mod health;
 mod import;
 mod index;
@@ -27,6 +28,7 @@ mod volume;
 pub use attachment::{Attachment, AttachmentChange, AttachmentRefusal, Attachments};
 pub use dataset::Dataset;
 pub(crate) use dataset::{DatasetMut, DatasetRef, Kind};
+pub(crate) use group::GroupNodes;
 pub(crate) use health::says_expended;
 pub use import::{Import, ImportRefusal, ImportRequest, ImportSnapshot};
 pub(crate) use index::RebuildSide;

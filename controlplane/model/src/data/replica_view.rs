@@ -187,6 +187,10 @@ impl Node {
         let drained =
             |placement: &&Placement| placement.node == self.name && self.is_drained(&placement.pool);
         let of_volume = |volume: &Volume| match volume.placements().find(drained) {
+            Some(at) if volume.is_pinned_in(self, &at.pool) => Some(format!(
+                "it is pinned to this node, and moves only with `kubectl basalt drain {} --pool {}`",
+                at.node, at.pool
+            )),
             Some(_) => outage(&volume.state).or_else(|| volume.replicas().obstacle(self)),
             None => match &volume.state {
                 VolumeState::Degraded { message, .. } if self.lacks_successor(volume) => {

@@ -2,7 +2,7 @@
 //! (docs/internals/control-plane-replication.md).
 
 use super::{Need, ReplicaView, VolumeHealth, VolumeObserved, suffices};
-use crate::ids::{Bytes, Epoch, NodeName, RunningTime, VolumeName};
+use crate::ids::{Bytes, Epoch, GroupName, NodeName, RunningTime, VolumeName};
 use crate::nodes::{NoFit, Nodes, Placement, Problem};
 use crate::refusal_kind::RefusalKind;
 use basalt_desired::{
@@ -417,6 +417,12 @@ pub struct ReplicaPolicy {
     /// True if a replica and the target move to the storage node that has the volume attached.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follow_pod: bool,
+    /// Spread group. The only replicas of its volumes, and otherwise their targets, go to different nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<GroupName>,
+    /// Node that is to have a replica and the target. An only replica leaves it only if a person asks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned_node: Option<NodeName>,
 }
 
 impl ReplicaPolicy {

@@ -141,6 +141,7 @@ impl VolumeSpec {
     pub(crate) fn differs_for_nodes(&self, before: &Self, is_replicated: bool) -> bool {
         let mut after = Self { size: before.size, reclaim: before.reclaim, ..self.clone() };
         after.replicas_rise = before.replicas_rise;
+        after.replica_policy.group.clone_from(&before.replica_policy.group);
         // With replicas, a new count must raise the generation: that voids pending decisions of the
         // scheduler, which might remove a replica that is wanted again.
         if !is_replicated {

@@ -32,6 +32,9 @@ pub struct Volume {
     /// Replicas; `None` for a volume that never had more than one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Replication>,
+    /// Reason why the node that serves it does not suit its spread group or its pinned node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_problem: Option<Problem>,
     /// Snapshot that it was restored from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<VolumeId>,

@@ -98,11 +98,15 @@ impl DiskObserved {
 }
 
 impl Node {
-    /// Returns true if an evacuation or a replacement drains the pool.
-    pub(crate) fn vacates(&self, pool: &PoolName) -> bool {
-        let replacement = self.replacements.get(pool).map(|replacement| &replacement.stage);
+    /// Returns true if an evacuation drains the pool.
+    pub(crate) fn is_evacuated(&self, pool: &PoolName) -> bool {
         self.evacuations.get(pool).is_some_and(|evacuation| evacuation.stage == EvacuationStage::Running)
-            || matches!(replacement, Some(ReplacementStage::SoleCopies(_) | ReplacementStage::Clearing))
+    }
+
+    /// Returns true if a replacement drains the pool.
+    pub(crate) fn is_cleared(&self, pool: &PoolName) -> bool {
+        let replacement = self.replacements.get(pool).map(|replacement| &replacement.stage);
+        matches!(replacement, Some(ReplacementStage::SoleCopies(_) | ReplacementStage::Clearing))
     }
 
     /// Returns true if the pool has a failing disk that no person has accepted.

@@ -95,11 +95,16 @@ impl Node {
 
     /// Returns true if replicas are to leave this pool.
     pub fn is_drained(&self, pool: &PoolName) -> bool {
+        self.is_emptied_on_request(pool) || self.is_evacuated(pool)
+    }
+
+    /// Returns true if a person has drained this pool, or is replacing its disk.
+    pub(crate) fn is_emptied_on_request(&self, pool: &PoolName) -> bool {
         self.drains.iter().any(|drain| match drain {
             Drain::Targets => false,
             Drain::Node => true,
             Drain::Pool(drained) => drained == pool,
-        }) || self.vacates(pool)
+        }) || self.is_cleared(pool)
     }
 
     /// Returns the known reason why a pool cannot apply its desired state.

@@ -109,6 +109,10 @@ reasons! {
     NodeReleased,
     /// Uncordoned node that has not caught up yet.
     NodeReturning,
+    /// Volume that is served by the same node as another one of its spread group.
+    NodeShared,
+    /// Volume that is not served by its pinned node.
+    NotLocal,
     /// Data that its node's report leaves out.
     NotReported,
     /// Cordoned node with the only replica of a volume that has not asked for one.
@@ -153,6 +157,8 @@ reasons! {
     Resumed,
     /// Data that is being restored from the trash and was not reported since.
     Returning,
+    /// Target that moved away from another volume of its spread group.
+    Separated,
     /// Volume whose in-sync set is in doubt.
     SetUnverified,
     /// Cordoned node that takes the only copy of some data with it.

@@ -2,6 +2,7 @@
 
 mod balance;
 mod copy_size;
+mod groups;
 mod index;
 
 pub(crate) use balance::{Balance, Policies, Rebalance};
@@ -9,6 +10,8 @@ pub use balance::{
     BalanceRefusal, BalanceRequest, BalanceView, Move, MoveKind, MoveStage, MoveView, RebalanceView,
 };
 pub(crate) use copy_size::{Arrivals, CopySize};
+pub(crate) use groups::Crowd;
+pub use groups::GroupPlan;
 pub use index::PoolIndex;
 
 use crate::data::{Data, Volume, VolumeSpec};
@@ -29,11 +32,12 @@ pub(crate) const FEW_VOLUMES: u64 = 8;
 const PEERS_WANTED: usize = 32;
 
 /// Zones and nodes that the replicas of a volume are in.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Spread<'a> {
     label: Option<&'a str>,
     taken: BTreeSet<Option<&'a String>>,
     holders: Vec<NodeName>,
+    crowd: Crowd<'a>,
 }
 
 impl<'a> Spread<'a> {
@@ -46,7 +50,17 @@ impl<'a> Spread<'a> {
             .into_iter()
             .map(|placement| (nodes.zone(placement, label), placement.node.clone()))
             .unzip();
-        Self { label, taken, holders }
+        Self { label, taken, holders, crowd: Crowd::default() }
+    }
+
+    /// Makes [`Self::choose`] avoid the other members of the volume's spread group.
+    pub(crate) fn avoiding(self, crowd: Crowd<'a>) -> Self {
+        Self { crowd, ..self }
+    }
+
+    /// Returns the fewest members of its group that the volume is served beside, given a replica on `node`.
+    pub(crate) fn crowding(&self, node: &NodeName) -> usize {
+        self.holders.iter().map(|holder| self.crowd.on(holder)).fold(self.crowd.on(node), Ord::min)
     }
 
     pub(crate) fn zones(&self) -> usize {
@@ -64,7 +78,11 @@ impl<'a> Spread<'a> {
         pools: Pools<'_>,
         fits: impl Iterator<Item = &'f Fit>,
     ) -> Option<Placement> {
-        let rank_of = |fit: &Fit| Rank { in_new_zone: self.is_new(pools.nodes, &fit.placement), ..fit.rank };
+        let rank_of = |fit: &Fit| Rank {
+            in_new_zone: self.is_new(pools.nodes, &fit.placement),
+            crowding: Reverse(self.crowding(&fit.placement.node)),
+            ..fit.rank
+        };
         let ranked: Vec<(Rank, &Fit)> = fits.map(|fit| (rank_of(fit), fit)).collect();
         let (highest, most) = ranked.iter().map(|(rank, fit)| (*rank, fit.free)).max()?;
         let best = ranked.into_iter().filter(|(rank, fit)| *rank == highest && is_comparable(fit.free, most));
@@ -133,6 +151,8 @@ struct Rank {
     in_new_zone: bool,
     /// True unless a disk of the pool is failing.
     is_trusted: bool,
+    /// Zero until [`Spread::choose`] sets it to [`Spread::crowding`].
+    crowding: Reverse<usize>,
     /// True if no base of a backup has to give way.
     keeps_bases: bool,
     /// True if the replica's data is sure to leave the pool below [`space::NEAR_FULL`].
@@ -150,7 +170,7 @@ pub(crate) struct Fit {
 }
 
 impl Fit {
-    /// Returns true if only its zone could put another pool's rank above this one's, for a blank volume.
+    /// Returns true if only its zone or group could rank another pool above this one, for a blank volume.
     pub(crate) fn is_flawless(&self) -> bool {
         self.rank.offers_service && self.rank.is_trusted && self.rank.keeps_bases && self.rank.stays_roomy
     }
@@ -257,6 +277,7 @@ impl Request<'_> {
                     .nodes
                     .get(&placement.node)
                     .is_some_and(|node| !node.distrusts(&placement.pool)),
+                crowding: Reverse(0),
                 keeps_bases,
                 stays_roomy: !demand.thin || room.holds(size.most, space::NEAR_FULL),
                 has_origin: size.shares,

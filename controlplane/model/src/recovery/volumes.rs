@@ -323,6 +323,7 @@ impl Recovery<'_> {
             provisioned: copies.existed,
             attachments: if in_use { attachments(evidence)? } else { Attachments::default() },
             blank: false,
+            node_problem: None,
             claim_record: None,
             reverts: evidence.reverts().cloned(),
             scrub_request: evidence.order.and_then(|order| order.policy.scrub_request),

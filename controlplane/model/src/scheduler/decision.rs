@@ -66,6 +66,8 @@ pub(crate) enum Step {
     Misplaced(Option<Problem>),
     /// Sets or clears the report that a host cannot reach the target.
     CutLink(Option<Problem>),
+    /// Sets or clears the reason why a volume's node does not suit its spread group or its pinned node.
+    NodeProblem(Option<Problem>),
 }
 
 impl Decision {

@@ -158,5 +158,5 @@ fn is_evacuating(state: &State, pool: &Placement) -> bool {
     };
     let mut volumes = state.volumes_on(&pool.node).filter(|one| one.placements().any(|at| at == pool));
     record.is_some_and(|evacuation| evacuation.stage == EvacuationStage::Running)
-        && volumes.any(|volume| moves(&volume.state, volume.replication.as_ref()))
+        && volumes.any(|it| !state.is_pinned(it.id, pool) && moves(&it.state, it.replication.as_ref()))
 }

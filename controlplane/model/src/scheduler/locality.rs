@@ -1,5 +1,5 @@
 //! Volumes that follow their pod: one replica and the target move to the node that has the volume attached
-//! (docs/internals/balance.md).
+//! (docs/internals/balance.md). A pinned volume follows its pinned node in the same way.
 //!
 //! This module only adds the local replica. That outranks the others, and the worst of them is then removed
 //! like any replica that was replaced. The ranking keeps one replica per zone first, so no zone is lost.
@@ -71,8 +71,9 @@ impl<'a> Review<'a> {
             && self.has_listeners(local)
             && missing_host(target, local).is_none();
         let node = local.node();
-        let cause =
-            || Problem::new(ProblemReason::FollowsPod, format!("the volume is attached to node {node}"));
+        let is_pinned = self.state.volumes().get(&self.id)?.spec.replica_policy.pinned_node.is_some();
+        let tie = if is_pinned { "pinned" } else { "attached" };
+        let cause = || Problem::new(ProblemReason::FollowsPod, format!("the volume is {tie} to node {node}"));
         (fits && self.notes.timers.lasted(Condition::TargetAwayFromPod(node.clone()), FOLLOW_DELAY))
             .then(|| (local, cause()))
     }

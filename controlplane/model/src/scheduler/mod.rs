@@ -22,6 +22,7 @@
 //!    is admitted at the end of the batch, within the limits of each node.
 //! 5. Replicas that are not retained are removed once the retained ones give full redundancy.
 //! 6. One replica is added if one is missing, if two share a zone, or if a pool is nearly full (`relief.rs`).
+//!    An only replica also moves away from the other volumes of its spread group (`groups.rs`).
 //!
 //! Steps 5 and 6 need a serving target, except for a new volume that has never had one. A replica is never
 //! moved as such: a new one is added and rebuilt, and the old one drops out of the retained replicas.
@@ -46,6 +47,7 @@
 
 mod decision;
 mod evacuation;
+mod groups;
 mod locality;
 mod node_watch;
 mod origins;
@@ -73,7 +75,7 @@ use crate::compose::{new_id, new_key};
 use crate::data::{Links, Replication};
 use crate::ids::{Bytes, Epoch, NodeName, PoolName, Timestamp, VolumeId};
 use crate::nodes::{CommittedSpace, Placement, PoolSpec};
-use crate::placement::{Arrivals, PoolIndex, Service};
+use crate::placement::{Arrivals, GroupPlan, PoolIndex, Service};
 use crate::state::{Change, State};
 use basalt_clock::Random;
 use origins::PlannedCopies;
@@ -115,6 +117,7 @@ pub struct Scheduler {
     survey: survey::Survey,
     rekeys: rekey::Rekeys,
     pools: PoolIndex,
+    groups: groups::GroupWatch,
 }
 
 /// State of one volume or snapshot that is carried from one review to the next.
@@ -143,6 +146,8 @@ struct Batch {
     departures: BTreeMap<Placement, Bytes>,
     /// Number of targets that this batch assigns to each node.
     targets: BTreeMap<NodeName, u32>,
+    /// Nodes that this batch chooses for members of spread groups.
+    groups: GroupPlan,
     /// Cache of the number of leases that each node still renews.
     renewing: BTreeMap<NodeName, usize>,
     /// Cache of the number of zones, by label.
@@ -171,6 +176,7 @@ impl Scheduler {
         let mut scheduler = Self::default();
         scheduler.note_changes(state, &[Change::Cluster]);
         scheduler.reviews.find_failovers(state);
+        scheduler.groups = groups::GroupWatch::new(state);
         for node in state.nodes().keys() {
             scheduler.queue_unlisted(state, node);
             scheduler.outages.note(state, node);
@@ -209,6 +215,7 @@ impl Scheduler {
                 Change::Volume(id) | Change::VolumeRemoved(id, _) => {
                     self.reviews.push_urgent(state, [*id]);
                     self.reviews.push_routine(state.data.snapshot_ids_of(*id));
+                    self.reviews.push_routine(self.groups.note(state, *id));
                 }
                 Change::Snapshot(id) | Change::SnapshotRemoved(id, _) => {
                     self.reviews.push_routine([*id]);
@@ -300,7 +307,8 @@ impl Scheduler {
             let Some(id) = next.flatten() else { break };
             basalt_clock::mark!("dataset-reviewed");
             self.rekeys.note(state, id);
-            let steps = self.review(state, id, now, &mut batch, random);
+            let mut steps = self.review(state, id, now, &mut batch, random);
+            groups::finish_review(state, id, &mut steps, &mut batch.groups);
             decisions.extend(Decision::new(state, id, steps));
             if decisions.len() == DECISIONS_MAX {
                 break;
@@ -423,7 +431,9 @@ fn start_replication(
         if state.needs_mirror(volume) && state.data.snapshots_to_take(volume).next().is_some() {
             timers.wake_in(RECHECK_DELAY);
         }
-        return state.may_replicate(volume).then(|| Step::Replicate(Links::fresh(new_key(random))));
+        let is_due = state.needs_mirror(volume) || groups::is_due_to_move(state, volume, timers);
+        return (is_due && state.may_replicate(volume))
+            .then(|| Step::Replicate(Links::fresh(new_key(random))));
     }
     let snapshot =
         state.snapshots().get(&id).filter(|snapshot| snapshot.taken_at.is_some() && !snapshot.is_going())?;

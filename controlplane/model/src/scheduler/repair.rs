@@ -112,14 +112,15 @@ impl Review<'_> {
     /// So is a replica that would be the only one, on a write-back pool without consent to that.
     ///
     /// The best replica of each zone comes first. The ranking prefers, in this order: a healthy replica, one
-    /// that no rebalance moves away, a pool with room, the node of the volume's pod, an in-sync replica, one
-    /// that is not leaving, a node with the needed listeners, and the target.
+    /// that no rebalance moves away, a pool with room, the node of the volume's pod, for an only replica a
+    /// node with few volumes of its spread group, an in-sync replica, one that is not leaving, a node with
+    /// the needed listeners, and the target.
     pub(super) fn retained(&mut self, goal: &Goal<'_>) -> Vec<ReplicaId> {
         let (state, replication) = (self.state, self.replication);
         let stays = |replica: &&Replica| {
-            !self.is_overdue(replica, goal)
+            let is_pinned = replica.role.is_member() && state.is_pinned(self.id, &replica.placement);
+            (is_pinned || !(self.is_overdue(replica, goal) || state.nodes.is_drained(&replica.placement)))
                 && !replica.is_lost()
-                && !state.nodes.is_drained(&replica.placement)
                 && (goal.count > 1 || !state.nodes.bars_single_replicas(&replica.placement))
         };
         let mut ranked: Vec<&Replica> = replication.replicas.iter().filter(stays).collect();
@@ -141,6 +142,7 @@ impl Review<'_> {
                 (goal.count > 1 && state.pools().is_under_pressure(&replica.placement))
                     .then(|| state.room(&replica.placement).is_some_and(|room| room.near_full)),
                 !self.is_local(replica),
+                (goal.count == 1).then(|| self.crowd().on(replica.node())),
                 !replica.role.is_member(),
                 replica.role == ReplicaRole::Leaving,
                 !self.has_listeners(replica),
@@ -246,7 +248,7 @@ impl Review<'_> {
         if let Some(to_move) = self.replica_to_move(goal, retained).filter(|_| is_steady) {
             return self.relieve(goal, retained, to_move);
         }
-        if is_steady && self.add_local_replica(goal, retained) {
+        if is_steady && (self.add_local_replica(goal, retained) || self.separate_replica(goal, retained)) {
             return;
         }
         if !missing && !shared {
@@ -299,7 +301,7 @@ impl Review<'_> {
             claimed: &|pool| state.data.claimed_by_snapshots(id, pool),
             reserved: &self.batch.reserved,
             arrivals: self.batch.arrivals.get_or_insert_with(|| state.pools().arrivals()),
-            spread,
+            spread: &spread.clone().avoiding(state.data.crowd_of(id, &self.batch.groups)),
             service: self.service,
             size: &|pool| size_in(size, origin, planned_copies, pool),
             displaces_bases: false,

@@ -14,7 +14,7 @@ impl State {
     /// Returns true if a volume needs more replicas, or must move.
     pub(crate) fn needs_mirror(&self, volume: &Volume) -> bool {
         volume.spec.replicas > 1
-            || self.nodes.is_drained(&volume.placement)
+            || (self.nodes.is_drained(&volume.placement) && !self.is_pinned(volume.id, &volume.placement))
             || self.policies.running_move(volume.id).is_some()
             || self.followed_node(volume).is_some_and(|node| *node != volume.placement.node)
     }
@@ -23,7 +23,7 @@ impl State {
     /// a read-only pool the mirror could not start, and hosts would lose read access.
     pub(crate) fn may_replicate(&self, volume: &Volume) -> bool {
         let steady = |seen: &VolumeObserved| seen.health.is_sound() && seen.size == volume.size;
-        self.needs_mirror(volume)
+        (self.needs_mirror(volume) || self.may_separate(volume))
             && !volume.is_mirrored()
             && self.usable(&volume.placement).is_ok()
             && !volume.is_going()
@@ -99,8 +99,18 @@ impl State {
         is_due.then_some((placement, found))
     }
 
-    /// Returns the storage node that a volume follows: the only one that has it attached.
+    /// Returns true if the replica in this pool never moves by itself, not even from a failing disk.
+    pub(crate) fn is_pinned(&self, id: VolumeId, at: &Placement) -> bool {
+        let both = self.volumes().get(&id).zip(self.nodes.get(&at.node));
+        both.is_some_and(|(volume, node)| volume.is_pinned_in(node, &at.pool))
+            && !self.nodes.is_evicted(&at.node)
+    }
+
+    /// Returns the storage node that a volume follows: its pinned node, or the only one that has it attached.
     pub(crate) fn followed_node<'a>(&self, volume: &'a Volume) -> Option<&'a NodeName> {
+        if let Some(pinned) = &volume.spec.replica_policy.pinned_node {
+            return self.nodes().contains_key(pinned).then_some(pinned);
+        }
         let mut wanted = volume.attachments.attaching.iter().chain(&volume.attachments.attached);
         let follows = volume.spec.replica_policy.follow_pod && volume.spec.selector.node.is_none();
         let node = &wanted.next().filter(|_| follows)?.node;

@@ -8,7 +8,8 @@
 //! 3. The mirror is isolated and wants to drop its standbys: either a standby takes over, or the drop is
 //!    committed.
 //! 4. The target serves and the in-sync set is stable: the target moves if a host cannot reach it, if its
-//!    node is drained or its replica is leaving, if it lacks an iSCSI portal, or to follow its pod.
+//!    node is drained or its replica is leaving, if it lacks an iSCSI portal, to follow its pod, or to
+//!    leave the other volumes of its spread group.
 //!
 //! A *successor* is an available in-sync replica other than the target. The target renews a lease with each
 //! of them, so their reports show whether it is alive, independently of its session with the control plane.
@@ -87,7 +88,8 @@ impl<'a> Review<'a> {
         // Ties go to the lowest id, because the first replica is on the preferred node.
         let rank = |member: &&Replica| {
             let is_down = self.state.counts_as_down(member.node());
-            (!self.has_listeners(member), is_down, !self.can_keep_target(member, retained), member.id)
+            let crowd = (!forming).then(|| self.crowd().on(member.node()));
+            (!self.has_listeners(member), is_down, !self.can_keep_target(member, retained), crowd, member.id)
         };
         let chosen = self.successors().min_by_key(rank)?;
         let all_available = replication.members().all(|member| self.is_available(member));
@@ -125,6 +127,7 @@ impl<'a> Review<'a> {
             .or_else(|| self.planned_move(target, retained))
             .or_else(|| self.move_to_portal(target, retained))
             .or_else(|| self.move_to_pod(target, retained))
+            .or_else(|| self.separate_target(target, retained))
             .filter(|_| self.replication.is_set_stable(epoch))
     }
 
@@ -409,8 +412,8 @@ impl<'a> Review<'a> {
 
     /// Returns the best candidate for the target. The ranking prefers, in this order: a writable pool, the
     /// needed listeners, paths from all of the target's hosts, a node that is not released, a replica that
-    /// can keep the target, and the node with the fewest targets.
-    fn best_successor(
+    /// can keep the target, the fewest volumes of the spread group, and the node with the fewest targets.
+    pub(super) fn best_successor(
         &self,
         candidates: impl Iterator<Item = &'a Replica>,
         retained: &[ReplicaId],
@@ -424,6 +427,7 @@ impl<'a> Review<'a> {
                 target.and_then(|target| missing_host(target, member)).is_some(),
                 self.state.counts_as_down(member.node()),
                 !self.can_keep_target(member, retained),
+                self.crowd().on(member.node()),
                 self.state.data.targets_on(member.node()) + gained,
             )
         })

@@ -44,6 +44,8 @@ pub(super) enum Condition {
     NoLocalReplica(NodeName),
     /// The volume follows its pod to this node, whose replica could be the target.
     TargetAwayFromPod(NodeName),
+    /// The volume shares its node with another one of its spread group, and could move to this node.
+    Crowded(NodeName),
     /// Back-off after this number of failed searches for a pool.
     Search(u32),
 }

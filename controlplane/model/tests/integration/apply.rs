@@ -13,6 +13,7 @@ mod counts;
 mod default_count;
 mod disks;
 mod failover;
+mod groups;
 mod imports;
 mod integrity;
 mod keys;

@@ -20,11 +20,11 @@ use kube::api::ListParams;
 use tokio::sync::Mutex;
 use tonic::Status;
 
-use super::Call;
 use super::parameters::Parameters;
 use super::size::{MIB, bytes};
+use super::{Call, Defaults};
 use crate::errors::apiserver;
-use crate::{signed, v1};
+use crate::{TOPOLOGY_KEY, signed, v1};
 
 /// Time for which a list of the nodes answers further calls. It is short, because the provisioner keeps each
 /// answer for a minute.
@@ -68,9 +68,24 @@ pub(super) async fn get(
     let Ok(parameters) = Parameters::parse(&request.parameters) else {
         return Ok(v1::GetCapacityResponse { available_capacity: i64::MAX, maximum_volume_size: None });
     };
-    let thin = parameters.thin.unwrap_or(call.defaults.thin);
-    let replicas = parameters.replicas_or(call.defaults.replicas).unwrap_or(VolumeSpec::REPLICAS_DEFAULT);
     let nodes = cache.get(call.kube, Instant::now()).await?;
+    let pod_node = request.accessible_topology.as_ref().and_then(|place| place.segments.get(TOPOLOGY_KEY));
+    let (total, largest) = estimate(&nodes, &parameters, call.defaults, pod_node);
+    Ok(v1::GetCapacityResponse {
+        available_capacity: signed(total),
+        maximum_volume_size: Some(signed(largest)),
+    })
+}
+
+/// Returns a class's room for all volumes and for the largest one, as a pod on `pod_node` has it.
+fn estimate(
+    nodes: &[StorageNode],
+    parameters: &Parameters,
+    defaults: Defaults,
+    pod_node: Option<&String>,
+) -> (u64, u64) {
+    let thin = parameters.thin.unwrap_or(defaults.thin);
+    let replicas = parameters.replicas_or(defaults.replicas).unwrap_or(VolumeSpec::REPLICAS_DEFAULT);
     let topology = parameters.spec.topology.clone().unwrap_or_default();
     let pools = |node| {
         eligible_pools(node, &topology)
@@ -78,15 +93,14 @@ pub(super) async fn get(
             .map(|(pool, status)| free(pool, status, thin, parameters.spec.checksums.unwrap_or(true)))
             .collect()
     };
-    let nodes: Vec<Vec<u64>> = nodes.iter().map(pools).collect();
-    // A restore, and a volume with the default count, can start with fewer replicas. For another volume,
-    // `CreateVolume` reports that nodes are missing.
-    let eligible = nodes.iter().filter(|pools| !pools.is_empty()).take(replicas.into()).count();
-    let (total, largest) = room(&nodes, u8::try_from(eligible).unwrap_or(replicas).max(1));
-    Ok(v1::GetCapacityResponse {
-        available_capacity: signed(total),
-        maximum_volume_size: Some(signed(largest)),
-    })
+    let all: Vec<Vec<u64>> = nodes.iter().map(pools).collect();
+    // A volume starts with fewer replicas while nodes are away. `CreateVolume` reports if too many are.
+    let eligible = all.iter().filter(|pools| !pools.is_empty()).take(replicas.into()).count();
+    let (total, largest) = room(&all, u8::try_from(eligible).unwrap_or(replicas).max(1));
+    let Some(pinned) = pod_node.filter(|_| parameters.strict_locality) else { return (total, largest) };
+    let own = nodes.iter().filter(|node| node.metadata.name.as_ref() == Some(pinned));
+    let own = room(&Vec::from_iter(own.map(pools)), 1);
+    (total.min(own.0), largest.min(own.1))
 }
 
 /// Returns the room for all volumes and for the largest one, from the free bytes of each node's pools. Each
@@ -164,7 +178,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
-    use crate::controller::{Defaults, Service};
+    use crate::controller::Service;
     use crate::v1::controller_server::Controller as _;
 
     #[tokio::test]
@@ -195,6 +209,27 @@ mod tests {
         let pool = from_value(json!({"name": "p", "disks": ["/a"]})).unwrap();
         let status = from_value(json!({"name": "p", "state": "Online", "capacity": "1Gi"})).unwrap();
         assert_eq!([false, true].map(|checksums| free(&pool, &status, false, checksums) / MIB), [1024, 1022]);
+    }
+
+    #[test]
+    fn a_node_that_is_down_holds_no_pod_back_unless_the_volume_would_be_pinned_to_it() {
+        let nodes = [("a", "Online", "1Gi"), ("b", "Online", "2Gi"), ("c", "Unknown", "3Gi")];
+        let nodes = nodes.map(|(name, state, capacity)| {
+            let (pool, status) = (
+                json!({"name": "p", "disks": ["/a"]}),
+                json!({"name": "p", "state": state, "capacity": capacity}),
+            );
+            let node =
+                json!({"metadata": {"name": name}, "spec": {"pools": [pool]}, "status": {"pools": [status]}});
+            from_value::<StorageNode>(node).unwrap()
+        });
+        let largest_mib = |replicas: &str, is_strict: &str, node: &str| {
+            let class = json!({"replicas": replicas, "strictLocality": is_strict, "checksums": "false"});
+            let class = Parameters::parse(&from_value(class).unwrap()).unwrap();
+            estimate(&nodes, &class, Defaults { thin: false, replicas: None }, Some(&node.to_owned())).1 / MIB
+        };
+        assert_eq!(largest_mib("3", "false", "c"), 1024);
+        assert_eq!(["a", "b", "c", "worker"].map(|node| largest_mib("1", "true", node)), [1024, 2048, 0, 0]);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use super::objects::{Object, metadata, object_name, title};
 use super::parameters::{ATTACH_ANNOTATION, AUTHENTICATION_ANNOTATION, Parameters, SIDECAR_PREFIX};
 use super::size::Range;
 use super::volumes::CLONED_FROM_ANNOTATION;
-use super::{Call, Defaults, shares, snapshots, volumes};
+use super::{Call, Defaults, locality, shares, snapshots, volumes};
 use crate::capability::Capability;
 use crate::context::Attach;
 use crate::errors::required;
@@ -131,7 +131,7 @@ impl CreateRequest {
         });
         let preferred = request.accessibility_requirements.unwrap_or_default().preferred;
         let of_claim = |key: &str| request.parameters.get(&format!("{SIDECAR_PREFIX}pvc/{key}"));
-        Ok(Self {
+        let mut wanted = Self {
             name,
             range: Range::parse(request.capacity_range)?,
             capabilities: check_access_modes(volumes::capabilities(
@@ -142,7 +142,12 @@ impl CreateRequest {
             source: source.transpose()?,
             preferred_node: preferred.first().and_then(|place| place.segments.get(TOPOLOGY_KEY)).cloned(),
             claim: of_claim("namespace").zip(of_claim("name")).map(|(space, name)| format!("{space}/{name}")),
-        })
+        };
+        let Self { parameters, capabilities, preferred_node, .. } = &mut wanted;
+        if let Some(node) = locality::node_to_pin(parameters, capabilities, preferred_node.as_ref())? {
+            parameters.spec.replication.get_or_insert_default().pinned_node = Some(node);
+        }
+        Ok(wanted)
     }
 
     fn cloned_from(&self) -> Option<&str> {
@@ -227,6 +232,40 @@ mod tests {
         assert!(with(Mode::SingleNodeWriter, Mode::MultiNodeMultiWriter).is_ok());
         assert!(with(Mode::SingleNodeWriter, Mode::MultiNodeReaderOnly).is_err());
         assert!(with(Mode::MultiNodeReaderOnly, Mode::MultiNodeMultiWriter).is_err());
+    }
+
+    #[test]
+    fn strict_locality_pins_the_volume_and_its_pods_to_the_first_pods_node() {
+        use v1::volume_capability::{AccessMode, AccessType, BlockVolume, access_mode};
+        let place = v1::Topology { segments: [(TOPOLOGY_KEY.to_owned(), "n1".to_owned())].into() };
+        let parse = |class: serde_json::Value, preferred: &[v1::Topology]| {
+            CreateRequest::parse(v1::CreateVolumeRequest {
+                name: "v".to_owned(),
+                parameters: serde_json::from_value(class).unwrap(),
+                volume_capabilities: vec![v1::VolumeCapability {
+                    access_mode: Some(AccessMode { mode: access_mode::Mode::SingleNodeWriter.into() }),
+                    access_type: Some(AccessType::Block(BlockVolume {})),
+                }],
+                accessibility_requirements: Some(v1::TopologyRequirement {
+                    preferred: preferred.to_vec(),
+                    requisite: Vec::new(),
+                }),
+                ..Default::default()
+            })
+        };
+        let (pod, strict) = ([place], json!({"strictLocality": "true"}));
+        let [pinned, plain] = [strict.clone(), json!({})].map(|class| parse(class, &pod).unwrap());
+        let object = |it: &CreateRequest| it.object(None, Defaults { thin: false, replicas: None }).unwrap();
+        assert_eq!(volumes::describe(&object(&pinned)).accessible_topology, pod);
+        assert_eq!(volumes::describe(&object(&plain)).accessible_topology, []);
+        assert!(pinned.check(&object(&pinned)).is_ok() && pinned.check(&object(&plain)).is_err());
+        for (class, preferred, remedy) in [
+            (strict, &pod[..0], "WaitForFirstConsumer"),
+            (json!({"strictLocality": "true", "node": "n2"}), &pod, "parameter node"),
+            (json!({"strictLocality": "true", "followPod": "true"}), &pod, "parameter followPod"),
+        ] {
+            assert!(parse(class, preferred).err().unwrap().message().contains(remedy));
+        }
     }
 
     #[test]

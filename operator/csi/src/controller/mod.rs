@@ -10,6 +10,7 @@ mod capacity;
 mod create;
 mod group_backups;
 mod groups;
+mod locality;
 mod objects;
 mod old_objects;
 mod orphans;

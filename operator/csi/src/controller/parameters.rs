@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::attributes::{self, Attributes};
+use super::locality;
 use super::objects::Object;
 use crate::context::{ATTACH, AUTHENTICATION, Attach, TRANSPORT, required_proof};
 use crate::exposure;
@@ -28,6 +29,7 @@ pub(super) struct Parameters {
     /// Value of the parameter, unless it requires nothing.
     pub(super) authentication: Option<String>,
     pub(super) expose_to_pods: bool,
+    pub(super) strict_locality: bool,
     pub(super) thin: Option<bool>,
     /// Fields of the `Volume` that the parameters give, without the attributes.
     pub(super) spec: VolumeSpec,
@@ -73,6 +75,7 @@ impl Parameters {
         self.thin.is_none_or(|thin| thin == volume.spec.thin)
             && settings::describes(&self.spec, &volume.spec)
             && self.attributes.describe(volume)
+            && self.strict_locality == locality::pinned_node(volume).is_some()
             && self.authentication.as_deref() == volume.annotation(AUTHENTICATION_ANNOTATION)
             && volume.annotation(ATTACH_ANNOTATION).is_none_or(|word| word == self.attach.as_str())
     }
@@ -82,6 +85,7 @@ impl Parameters {
         match name {
             ATTACH | AUTHENTICATION | TRANSPORT => (),
             exposure::PARAMETER => self.expose_to_pods = settings::boolean(value)?,
+            locality::PARAMETER => self.strict_locality = settings::boolean(value)?,
             _ if attributes::NAMES.contains(&name) => self.attributes.set(name, value)?,
             _ if settings::set(spec, name, value)? => (),
             _ => return Err(format!("the known ones are {} and {SIDECAR_PREFIX}fstype", names().join(", "))),
@@ -92,7 +96,7 @@ impl Parameters {
 
 /// Returns the names of all parameters.
 fn names() -> Vec<&'static str> {
-    let (first, last) = ([ATTACH, AUTHENTICATION, TRANSPORT], [exposure::PARAMETER]);
+    let (first, last) = ([ATTACH, AUTHENTICATION, TRANSPORT], [exposure::PARAMETER, locality::PARAMETER]);
     [first.as_slice(), settings::PARAMETERS, &last, &attributes::NAMES].concat()
 }
 
@@ -115,6 +119,7 @@ mod tests {
             "replicas": "1", "spreadLabel": "rack", "rebuildBandwidth": "50Mi", "replaceAfter": "1h",
             "followPod": "true", "authentication": "tls", "cache": "false", "exposeToPods": "true",
             "checksums": "true", "scrubInterval": "never", "writeCache": "Unsafe",
+            "spreadGroup": "db", "strictLocality": "true",
             "iopsLimit": "3k", "readIopsLimit": "2000", "writeIopsLimit": "0", "limitBurst": "1m",
             "bandwidthLimit": "3Gi", "readBandwidthLimit": "2Gi", "writeBandwidthLimit": "1Gi",
         });
@@ -131,6 +136,7 @@ mod tests {
             "checksums": true, "scrubInterval": "never", "trashRetention": "0",
             "replication": {
                 "spreadLabel": "rack", "rebuildBandwidth": "50Mi", "replaceAfter": "1h", "followPod": true,
+                "spreadGroup": "db",
             },
             "topology": {"node": "n", "pool": "p", "poolLabels": labels},
         });
@@ -145,6 +151,7 @@ mod tests {
                 burst_seconds: Some(60),
             },
             expose_to_pods: true,
+            strict_locality: true,
         };
         assert_eq!(parse(all).unwrap(), expected);
     }
@@ -198,6 +205,7 @@ mod tests {
             ("pool", "Fast Pool", "name of a pool"),
             ("node", "", "name of a StorageNode"),
             ("zone", "", "name a zone"),
+            ("spreadGroup", "shop/db", "or none"),
             ("poolLabels", "tier:nvme", "tier=nvme"),
             ("poolLabels", "a=b,a=c", "keep one value"),
             ("trashRetention", "5", "24h"),

@@ -15,7 +15,7 @@ use super::objects::{Object, title};
 use super::parameters::{ATTACH_ANNOTATION, AUTHENTICATION_ANNOTATION, Parameters};
 use super::publish::await_release;
 use super::size::{Range, bytes};
-use super::{Call, shares, snapshots};
+use super::{Call, locality, shares, snapshots};
 use crate::capability::Capability;
 use crate::context::{ATTACH, AUTHENTICATION, required_proof};
 use crate::errors::{apiserver, required};
@@ -173,6 +173,7 @@ pub(super) fn describe(volume: &Volume) -> v1::Volume {
         capacity_bytes: signed(size(volume)),
         volume_id: volume.name_any(),
         volume_context: context.into_iter().flatten().collect(),
+        accessible_topology: locality::topology(volume),
         content_source: source(volume).map(|source| v1::VolumeContentSource { r#type: Some(source) }),
     }
 }

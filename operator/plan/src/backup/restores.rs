@@ -387,6 +387,7 @@ impl<'a> Fetch<'a> {
         held: Option<&Snapshot>,
     ) -> Result<Action, InvalidSpec> {
         let (spec, size) = (volume_spec(&self.object.spec)?, Bytes(info.size));
+        let spec = crate::spread_group::join(spec, self.object, Some(self.pass.view.level), None)?;
         let stated = spec.stated_replicas().or(SavedSettings::of(&info.description).replicas);
         let request = ImportRequest {
             volume: named("metadata.name", VolumeName::new(name(&self.object.metadata)))?,

@@ -150,7 +150,9 @@ impl Played {
             spec.settings.checksums = spec.settings.checksums.or(Some(false));
         }
         let (pools, random) = (Some(self.scheduler.pools()).filter(|_| self.has_index), &mut self.random);
-        let composed = self.state.compose_indexed(&leader(), &self.reserved, pools, random, &mutation)?;
+        let groups = &GroupPlan::default();
+        let composed =
+            self.state.compose_indexed(&leader(), &self.reserved, groups, pools, random, &mutation)?;
         self.apply(composed.body).map(drop)
     }
 

@@ -210,6 +210,37 @@ fn a_fixed_count_that_the_object_leaves_out_is_kept_and_written_back() {
 }
 
 #[test]
+fn claims_of_a_stateful_set_become_a_group_at_level_21_and_report_a_shared_node() {
+    let mut world = World::new();
+    world.create_node("n");
+    for (name, claim) in [("v", "shop/data-db-0"), ("w", "shop/data-db-1")] {
+        world.create_volume(name, ReclaimPolicy::Delete);
+        let annotations = [(basalt_crds::CLAIM_ANNOTATION.to_owned(), claim.to_owned())];
+        world.volumes.get_mut(name).unwrap().metadata.annotations = Some(annotations.into());
+    }
+    world.schedule();
+    assert!(volume(&world).conditions.iter().all(|it| it.type_ != "Placed"));
+    world.control.proofs.level = Some(FeatureLevel::RELEASE_0_4);
+    world.schedule();
+    assert!(matches!(condition(&volume(&world).conditions, "Placed"), ("False", "NodeShared", _)));
+    was_told(&world, EventKind::Warning, "NodeShared", "spread group shop/data-db");
+
+    world.change_volume("w", |spec| {
+        spec.replication.get_or_insert_default().spread_group = Some("none".into())
+    });
+    world.schedule();
+    assert_eq!(condition(&volume(&world).conditions, "Placed").0, "True");
+
+    // An object that is made from the record states what the original stated.
+    for (name, stated) in [("v", None), ("w", Some("none".to_owned()))] {
+        let present = world.control.state.volume_named(&name.parse().unwrap()).unwrap();
+        let settings = basalt_plan::claim_record::VolumeSettings::of(&world.volumes[name]);
+        let again = settings.object(present, |_| true).unwrap();
+        assert_eq!(again.spec.replication.and_then(|rules| rules.spread_group), stated);
+    }
+}
+
+#[test]
 fn pools_are_in_the_zone_of_their_storage_node_unless_they_name_one() {
     let zone = basalt_crds::ZONE_LABEL;
     let mut world = raised(100);

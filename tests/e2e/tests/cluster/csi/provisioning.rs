@@ -78,7 +78,8 @@ pub(crate) fn a_claim_gets_its_volume_or_leaves_nothing(cluster: &Cluster) {
     assert_eq!(objects(cluster), before);
 
     let room = |parameters| {
-        let request = v1::GetCapacityRequest { parameters: claim("", 0, parameters).parameters };
+        let request =
+            v1::GetCapacityRequest { parameters: claim("", 0, parameters).parameters, ..Default::default() };
         csi.call(Client::get_capacity, request).unwrap().available_capacity
     };
     let single = [("replicas", "1"), ("thin", "true")];

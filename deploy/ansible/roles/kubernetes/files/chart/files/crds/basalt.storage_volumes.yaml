@@ -342,6 +342,16 @@ spec:
                       If true, one replica and the target move to the storage node that has the volume attached, as far as
                       that node has room. The number of replicas stays the same.
                     type: boolean
+                  pinnedNode:
+                    description: |-
+                      StorageNode that is to have a replica and the target. An only replica leaves it only for a drain or a
+                      disk's replacement, and then returns. The class parameter `strictLocality` sets it to the pod's node.
+                    maxLength: 253
+                    nullable: true
+                    type: string
+                    x-kubernetes-validations:
+                    - message: spec.replication.pinnedNode must be the name of a StorageNode
+                      rule: self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')
                   rebuildBandwidth:
                     description: |-
                       Limit of this volume's rebuilds in bytes per second, for example 100Mi; rounded up to the next MiB.
@@ -367,6 +377,19 @@ spec:
                         spec.replication.replaceAfter must be a positive number with w, d, h, m or s,
                         for example 10m
                       rule: self.matches('^[1-9][0-9]*[wdhms]([0-9]+[wdhms])*$')
+                  spreadGroup:
+                    description: |-
+                      Name of a group of volumes whose only replicas, and otherwise targets, are kept on different nodes, or
+                      `none`. The name of a claim's group counts within its namespace. Absent: the claims of one
+                      StatefulSet's claim template are a group.
+                    maxLength: 253
+                    nullable: true
+                    type: string
+                    x-kubernetes-validations:
+                    - message: >-
+                        spec.replication.spreadGroup must be a name of lower-case letters, digits, '-'
+                        and '.', or none
+                      rule: self.matches('^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$')
                   spreadLabel:
                     description: |-
                       Key of the pool label that names a failure domain. Replicas go to pools with different values as far
