@@ -7,6 +7,7 @@ pub mod client;
 pub mod daemon;
 pub mod faults;
 pub mod fuse;
+mod groups;
 pub mod invariants;
 pub mod links;
 pub mod objects;
@@ -90,6 +91,7 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
     begin(&mut world);
     turmoil(&mut world, OPERATIONS, FAULTS)?;
     calm(&mut world)?;
+    groups::create_together(&mut world)?;
     verify(&mut world)?;
     Ok(finish(world))
 }
@@ -265,6 +267,9 @@ pub fn unsettled(world: &World) -> Option<String> {
     let there = |state: &VolumeState| matches!(state, VolumeState::Online | VolumeState::Released);
     if let Some(snapshot) = lead.snapshots().values().find(|snapshot| !there(&snapshot.state)) {
         return Some(format!("snapshot {} is {:?}", snapshot.name, snapshot.state));
+    }
+    if let Some(detail) = groups::false_report(lead) {
+        return Some(detail);
     }
     if !world.watcher.is_watching() {
         return Some("the watcher does not watch".to_owned());

@@ -31,6 +31,11 @@ impl World {
             }
             None => return,
         };
+        self.client_asks(number, key, ask);
+    }
+
+    /// Starts an operation of an idle client.
+    pub(crate) fn client_asks(&mut self, number: u32, key: Key, ask: Ask) {
         let client = &mut self.clients[number as usize];
         client.made += 1;
         let id = RequestId::new(format!("client-{number}-{}", client.made)).expect("a valid id");

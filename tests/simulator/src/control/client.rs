@@ -9,8 +9,8 @@ use basalt_clock::{Random, SeededRandom};
 use basalt_core::{ClientRequest, Read, ReadResult, Reply, RequestError};
 use basalt_model::{
     AllowedHosts, Bytes, Cores, HostNqn, Lifecycle, Listener, Mutation, Node, NodeName, NodeSpec, ObjectUid,
-    PoolName, PoolSpec, Receipt, ReclaimPolicy, RequestId, Selector, Transport, Volume, VolumeChange,
-    VolumeName, VolumeSpec,
+    PoolName, PoolSpec, Receipt, ReclaimPolicy, ReplicaPolicy, RequestId, Selector, Transport, Volume,
+    VolumeChange, VolumeName, VolumeSpec,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -101,11 +101,11 @@ pub fn node_spec(pool: &PoolName, port: u16, token: Token) -> NodeSpec {
     }
 }
 
-fn volume_spec(size: u64, token: Token) -> VolumeSpec {
+fn volume_spec(key: Key, size: u64, token: Token) -> VolumeSpec {
     VolumeSpec {
         size: Bytes(size),
         replicas: 1,
-        replica_policy: Default::default(),
+        replica_policy: ReplicaPolicy { group: super::groups::of(key), ..ReplicaPolicy::default() },
         thin: false,
         allowed_hosts: hosts(token),
         selector: Selector::default(),
@@ -205,7 +205,7 @@ impl Workload {
                 name: volume,
                 uid: Some(uid(*owner)),
                 adopt: None,
-                spec: volume_spec(*size, *token),
+                spec: volume_spec(key, *size, *token),
             },
             Ask::Update { owner, token } => Mutation::UpdateVolume {
                 name: volume,
@@ -216,7 +216,7 @@ impl Workload {
                 name: volume,
                 uid: Some(uid(*owner)),
                 adopt: Some(*id),
-                spec: volume_spec(*size, *token),
+                spec: volume_spec(key, *size, *token),
             },
             Ask::Delete { owner } => {
                 Mutation::DeleteVolume { name: volume, uid: Some(uid(*owner)), retention: None }
