@@ -83,6 +83,7 @@ impl Applier<'_> {
             Step::Misplaced(problem) => self.annotate(id, |known| known.misplaced.clone_from(problem)),
             Step::CutLink(problem) => self.annotate(id, |known| known.cut_link.clone_from(problem)),
             Step::HasReplacement(has) => self.touch_replicas(id, |set| set.internal.has_replacement = *has),
+            Step::NodeProblem(problem) => self.touch_volume(id, |it| it.node_problem.clone_from(problem)),
         }
     }
 

@@ -1,8 +1,8 @@
 //! Index that is derived from the rest of the state.
 
 use super::account::Counted;
-use super::{DatasetRef, Kind, Lifecycle, Volume};
-use crate::ids::{NamespaceName, NodeName, SnapshotName, VolumeId, VolumeName};
+use super::{DatasetRef, GroupNodes, Kind, Lifecycle, Volume};
+use crate::ids::{GroupName, NamespaceName, NodeName, SnapshotName, VolumeId, VolumeName};
 use crate::nodes::{CommittedSpace, Placement};
 use crate::tables::{Table, edit};
 use basalt_desired::ReplicaRole;
@@ -43,6 +43,8 @@ pub(super) struct Index {
     pub(super) unmirrored: BTreeMap<NodeName, u32>,
     /// Number of volumes that a node shares with each of its peers.
     pub(super) peers: BTreeMap<NodeName, BTreeMap<NodeName, u32>>,
+    /// Members of each spread group, by [`DatasetRef::group_node`].
+    pub(super) groups: Table<GroupName, GroupNodes>,
     /// Rebuilds that are admitted.
     pub(super) rebuilds: BTreeMap<(RebuildSide, NodeName), u32>,
 }
@@ -64,6 +66,9 @@ impl Index {
         self.count_bytes(dataset, adds);
         if let Some(key) = &dataset.key {
             self.by_key.edit(key, list);
+        }
+        if let Some((group, node)) = dataset.group_node() {
+            self.groups.edit(group, |nodes| edit(nodes, node, list));
         }
         for replica in dataset.replicas.all().filter(|replica| !replica.in_sync) {
             edit(&mut self.arriving, replica.placement, list);

@@ -68,6 +68,8 @@ pub(crate) enum Step {
     CutLink(Option<Problem>),
     /// Tells the mirror whether a pool can take the replacement of a replica whose pool is full.
     HasReplacement(bool),
+    /// Sets or clears the reason why a volume's node does not suit its spread group or its pinned node.
+    NodeProblem(Option<Problem>),
 }
 
 impl Decision {

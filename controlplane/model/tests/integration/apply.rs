@@ -14,6 +14,7 @@ mod default_count;
 mod disks;
 mod failover;
 mod full_pools;
+mod groups;
 mod imports;
 mod integrity;
 mod keys;
