@@ -27,6 +27,10 @@ pub const UNREACHABLE: &[(&str, &str)] = &[
         "lvol-disk-grown",
         "disks of the simulation keep their size; the tests of dataplane/block/lvol reach it",
     ),
+    (
+        "lvol-disk-removed",
+        "no disk of the simulation is left out; the tests of dataplane/block/lvol reach it",
+    ),
     ("lvol-epoch-raised", "only replicas do it; the scenario replication reaches it"),
     (
         "lvol-expendable-dropped",
@@ -37,6 +41,7 @@ pub const UNREACHABLE: &[(&str, &str)] = &[
         "disks of the simulation do not rot; the tests of dataplane/block/lvol reach it",
     ),
     ("lvol-journal-full", "pools come to a checkpoint before; the tests of dataplane/block/lvol reach it"),
+    ("lvol-member-suspended", "few runs fail only a member; the tests of dataplane/block/lvol reach it"),
     ("lvol-metadata-borrowed", "maps are too small for it; the tests of dataplane/block/lvol reach it"),
     ("lvol-metadata-full", "pools are too small for it; the tests of dataplane/block/lvol reach it"),
     ("lvol-old-copy-left-out", COPIES),
@@ -103,6 +108,7 @@ pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
     ("lvol-running-flush-counts", FOUND_BY_SYNCS),
     ("lvol-shared-space-reclaimable", FOUND_BY_CRASHES),
     ("lvol-stale-page-loaded", FOUND_BY_CHECKSUMS),
+    ("lvol-unflushed-change-kept", FOUND_BY_CRASHES),
     ("lvol-unshared-before-commit", FOUND_BY_CRASHES),
     ("lvol-zeroes-over-data", FOUND_BY_SYNCS),
     ("member-pair-hides-failed-pool", FOUND_BY_PAIRS),

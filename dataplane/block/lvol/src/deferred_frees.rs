@@ -52,6 +52,15 @@ impl DeferredFrees {
         ready
     }
 
+    /// Takes chunks out of the queue, because a map names them again.
+    pub(crate) fn withdraw(&mut self, set: ChunkSet) {
+        for freed in self.queue.iter_mut().filter(|freed| freed.set.extent == set.extent) {
+            self.chunks -= u64::from((freed.set.chunks & set.chunks).count_ones());
+            freed.set.chunks &= !set.chunks;
+        }
+        self.queue.retain(|freed| freed.set.chunks != 0);
+    }
+
     /// Map change that freed the first chunk.
     pub(crate) fn first_change(&self) -> Option<u64> {
         self.queue.front().map(|freed| freed.change)

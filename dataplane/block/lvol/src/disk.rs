@@ -339,7 +339,7 @@ impl DiskIo {
 
     /// Turns a disk of a pool into a member in creation that the pool does not list, so that no import uses
     /// it.
-    async fn leave_pool(&self) -> Result<(), DiskFault> {
+    pub(crate) async fn leave_pool(&self) -> Result<(), DiskFault> {
         let found = self.read_superblock().await?.ok().filter(|found| found.role != Role::MemberInCreation);
         let Some(found) = found else { return Ok(()) };
         let geometry = DiskGeometry::member(self.bytes(), self.block.bytes(), found.geometry.extent_bytes);

@@ -220,6 +220,43 @@ impl From<DiskFault> for GrowError {
     }
 }
 
+/// Reason why a member disk stays in its pool.
+#[derive(Clone, Debug, Error)]
+pub enum RemoveError {
+    /// The pool is read-only.
+    #[error(transparent)]
+    ReadOnly(#[from] ReadOnlyReason),
+    /// The index is that of the lead, or of no disk.
+    #[error("only a disk other than the first can leave a pool")]
+    NoMember,
+    /// The other disks are too full.
+    #[error(
+        "the pool's other disks have room for {} MiB, and {} MiB are needed",
+        .free >> 20, .needed.div_ceil(1 << 20)
+    )]
+    NoRoom {
+        /// Bytes of the disk's data and of the pool's reservations.
+        needed: u64,
+        /// Bytes that the other disks can take.
+        free: u64,
+    },
+    /// The disk is dead or missing, and holds data.
+    #[error("volumes, snapshots or the trash still have {} MiB on it", .bytes.div_ceil(1 << 20))]
+    Needed {
+        /// Bytes of that data.
+        bytes: u64,
+    },
+    /// A pass over all volumes has moved nothing.
+    #[error("data of the volume {0} could not be moved: it is busy, unreadable, or fails its checksums")]
+    Stuck(VolumeId),
+    /// The extents of a damaged volume are unknown.
+    #[error("the volume {0} is damaged, and may have data on it")]
+    Damaged(VolumeId),
+    /// Another disk is being added, grown or checked.
+    #[error("the pool is changing or checking its disks")]
+    Busy,
+}
+
 /// Reason why a pool could not be imported.
 #[derive(Clone, Debug, Error)]
 pub enum ImportError {

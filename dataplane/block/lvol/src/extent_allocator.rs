@@ -76,7 +76,7 @@ pub(crate) struct ExtentAllocator {
 #[derive(Clone, Debug)]
 struct FreeExtents {
     total: u64,
-    /// False while the disk is missing: nothing is allocated on it.
+    /// False while the disk is missing or closed: nothing is allocated on it.
     present: bool,
     runs: BTreeMap<u64, u64>,
     free: u64,
@@ -100,6 +100,23 @@ impl ExtentAllocator {
             runs.insert(0, extents);
         }
         self.disks.push(FreeExtents { total: extents, present, runs, free: extents });
+        self.recount_spans();
+    }
+
+    /// Sets whether extents of a disk are given out and counted. Returns the former setting.
+    pub(crate) fn set_present(&mut self, index: usize, present: bool) -> bool {
+        std::mem::replace(&mut self.disks[index].present, present)
+    }
+
+    /// Number of the allocated extents of a disk.
+    pub(crate) fn allocated_on(&self, index: usize) -> u64 {
+        self.disks[index].total - self.disks[index].free
+    }
+
+    /// Leaves a disk without extents. None of them may be allocated.
+    pub(crate) fn remove_disk(&mut self, index: usize) {
+        assert_eq!(self.allocated_on(index), 0, "only an empty disk is removed");
+        self.disks[index] = FreeExtents { total: 0, present: false, runs: BTreeMap::new(), free: 0 };
         self.recount_spans();
     }
 
@@ -232,9 +249,9 @@ impl ExtentAllocator {
         ExtentAddress::new(index, first)
     }
 
-    /// Allocates the last free extent of a disk.
+    /// Allocates the last free extent of a disk that is present.
     pub(crate) fn allocate_last_of(&mut self, index: usize) -> Option<ExtentAddress> {
-        let (first, count) = self.disks[index].runs.last_key_value()?;
+        let (first, count) = self.disks[index].runs.last_key_value().filter(|_| self.free_on(index) > 0)?;
         ExtentAddress::new(index, first + count - 1).filter(|address| self.claim(*address))
     }
 

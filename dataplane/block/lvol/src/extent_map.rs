@@ -20,7 +20,7 @@ use crate::layout::{Chunks, LEVELS_MAX, Leaf, MapRoot, PagePointer};
 use crate::page_allocator::PageAllocator;
 pub(crate) use node::{Body, Node, covered, leaf_index};
 use node::{child_index, empty};
-pub(crate) use relocation::Relocation;
+pub(crate) use relocation::{Relocation, Rewrite};
 
 /// Counts references to space: the leaves that name it, and those among them that belong only to trashed
 /// volumes.

@@ -59,14 +59,15 @@ pub use checksums::{CHECKSUM_MEMORY_DEFAULT, Findings};
 pub use disk::{DiskContent, PoolDisk, examine, remove_labels, wipe};
 pub use error::{
     CreateError, DifferenceError, DiskFault, DiskRefusal, FaultCause, GrowError, ImportError, MixedBlocks,
-    ReadOnlyReason, VolumeError,
+    ReadOnlyReason, RemoveError, VolumeError,
 };
 pub use foreign_content::{ForeignContent, PROBE_BYTES};
 pub use pool::{
     Change, ChecksumStats, CompactionStats, DiskStatus, Finding, InspectedDisk, InspectedVolume, Inspection,
     NewPool, NewPoolDisk, NewSnapshot, NewVolume, Owner, Pool, PoolClient, PoolHealth, PoolUsage,
-    RESERVE_LIMIT, Remedy, ReplicaDetail, ScrubError, ScrubSettings, ScrubStatus, SnapshotDifference,
-    TrashedVolume, VolumeDetail, VolumeSpace, VolumeStatus, VolumeUsage, difference, inspect, repair,
+    RESERVE_LIMIT, Remedy, Removal, ReplicaDetail, ScrubError, ScrubSettings, ScrubStatus,
+    SnapshotDifference, TrashedVolume, VolumeDetail, VolumeSpace, VolumeStatus, VolumeUsage, difference,
+    inspect, repair,
 };
 pub use ranges::aligned_parts;
 pub use slow_path::{Census, Verifier};

@@ -58,6 +58,13 @@ impl LooseChunks {
         std::mem::take(self).free.into_iter().map(|(extent, chunks)| ChunkSet { extent, chunks }).collect()
     }
 
+    /// Free chunks of a disk.
+    pub(crate) fn on(&self, disk: usize) -> impl Iterator<Item = ChunkSet> {
+        let rest = ExtentAddress::new(disk, 0).into_iter().flat_map(|first| self.free.range(first..));
+        let own = rest.take_while(move |(extent, _)| extent.disk() == disk);
+        own.map(|(&extent, &chunks)| ChunkSet { extent, chunks })
+    }
+
     /// Returns the first `count` adjacent free chunks of an extent.
     pub(crate) fn adjacent_in(&self, extent: ExtentAddress, count: u32) -> Option<ChunkSet> {
         let run = runs_of_ones(self.of(extent)).find(|run| run.end - run.start >= count.into())?;

@@ -9,6 +9,7 @@ use std::fmt;
 use std::rc::Rc;
 
 use crate::layout::{CHUNKS, ChunkAddress, DamageReason, ExtentAddress, PageNumber};
+use crate::pool_shared::put;
 
 /// One in this many of the lead's pages is reserved for root, directory and volume pages, so that extent maps
 /// cannot use them all.
@@ -43,6 +44,8 @@ struct Borrowed {
     chunks: BTreeMap<ChunkAddress, u16>,
     /// Chunks with a free page, by their number of free pages.
     open: BTreeSet<(u32, ChunkAddress)>,
+    /// Bits of the disks that give out no page, here or in their areas.
+    closed: u64,
     free: usize,
 }
 
@@ -67,6 +70,12 @@ impl PageAllocator {
 
     /// Adds the metadata area of the next disk. A missing disk has no pages.
     pub(crate) fn add_area(&self, pages: u32) {
+        let next = self.areas.borrow().len();
+        self.set_area(next, pages);
+    }
+
+    /// Sets the metadata area of the next disk, or of one without a page in use.
+    pub(crate) fn set_area(&self, disk: usize, pages: u32) {
         let mut areas = self.areas.borrow_mut();
         let mut area = Area { pages, free: pages, words: vec![0; pages.div_ceil(64) as usize], next: 0 };
         if areas.is_empty() && pages > 0 {
@@ -74,7 +83,41 @@ impl PageAllocator {
             area.words[0] = 1;
             area.free -= 1;
         }
-        areas.push(area);
+        put(&mut areas, disk, area);
+    }
+
+    /// Closes the members with these bits, and opens all others. A closed one gives out no page, and its pages
+    /// are not counted.
+    pub(crate) fn close(&self, disks: u64) {
+        let mut borrowed = self.borrowed.borrow_mut();
+        if borrowed.closed != disks {
+            let chunks = borrowed.chunks.clone();
+            chunks.keys().for_each(|chunk| borrowed.update(*chunk, |_| None));
+            borrowed.closed = disks;
+            chunks.into_iter().for_each(|(chunk, used)| borrowed.update(chunk, |_| Some(used)));
+        }
+    }
+
+    /// Returns whether a page of a member is in use.
+    pub(crate) fn is_used(&self, disk: usize) -> bool {
+        self.areas.borrow().get(disk).is_some_and(|area| area.free < area.pages)
+            || self.borrowed.borrow().chunks.iter().any(|(chunk, used)| chunk.disk() == disk && *used != 0)
+    }
+
+    /// Removes the borrowed chunks of a disk that have no page in use.
+    pub(crate) fn take_unused_on(&self, disk: usize) -> Vec<ChunkAddress> {
+        let mut borrowed = self.borrowed.borrow_mut();
+        let unused = borrowed.chunks.iter().filter(|(chunk, used)| chunk.disk() == disk && **used == 0);
+        let unused: Vec<_> = unused.map(|(chunk, _)| *chunk).collect();
+        unused.iter().for_each(|chunk| borrowed.update(*chunk, |_| None));
+        unused
+    }
+
+    /// Sums a number up over the areas of the open disks.
+    fn of_open_areas(&self, number: impl Fn(&Area) -> u32) -> usize {
+        let (areas, borrowed) = (self.areas.borrow(), self.borrowed.borrow());
+        let open = areas.iter().enumerate().filter(|(disk, _)| borrowed.is_open(*disk));
+        open.map(|(_, area)| number(area) as usize).sum()
     }
 
     /// Allocates a page on any disk, in a borrowed chunk last. `top`: on the lead, and from its reserve if
@@ -83,7 +126,7 @@ impl PageAllocator {
         let mut areas = self.areas.borrow_mut();
         for (disk, area) in areas.iter_mut().enumerate() {
             let reserved = if disk == 0 && !top { area.pages / TOP_SHARE } else { 0 };
-            if area.free <= reserved || (top && disk > 0) {
+            if area.free <= reserved || (top && disk > 0) || !self.borrowed.borrow().is_open(disk) {
                 continue;
             }
             if let Some(number) = area.take_next().and_then(|index| PageNumber::new(disk, index.into())) {
@@ -156,9 +199,8 @@ impl PageAllocator {
     /// Number of free pages that maps may take, and of all free pages.
     pub(crate) fn free(&self) -> (usize, usize) {
         let areas = self.areas.borrow();
-        let all: u32 = areas.iter().map(|area| area.free).sum();
         let reserved = areas.first().map_or(0, |lead| lead.free.min(lead.pages / TOP_SHARE));
-        let all = all as usize + self.borrowed.borrow().free;
+        let all = self.of_open_areas(|area| area.free) + self.borrowed.borrow().free;
         (all - reserved as usize, all)
     }
 
@@ -169,7 +211,7 @@ impl PageAllocator {
 
     /// Number of all pages.
     pub(crate) fn total(&self) -> usize {
-        self.areas.borrow().iter().map(|area| area.pages as usize).sum::<usize>() + self.borrowed_pages()
+        self.of_open_areas(|area| area.pages) + self.borrowed_pages()
     }
 
     /// Counts the pages of a dirty node.
@@ -190,6 +232,10 @@ fn position(number: PageNumber) -> (usize, u64) {
 }
 
 impl Borrowed {
+    fn is_open(&self, disk: usize) -> bool {
+        self.closed & 1 << disk == 0
+    }
+
     /// Returns the chunk and the bit of a page. `None`: it lies in the disk's area.
     fn locate(&self, area: &Area, number: PageNumber) -> Option<(ChunkAddress, u16)> {
         let page = number.index().checked_sub(area.pages.into())?;
@@ -204,12 +250,13 @@ impl Borrowed {
     /// Changes the bits of a chunk, which are 0 for a new one. `None` removes it.
     fn update(&mut self, chunk: ChunkAddress, update: impl FnOnce(u16) -> Option<u16>) {
         let before = self.chunks.remove(&chunk);
-        if let Some(free) = before.map(|used| self.chunk_pages - used.count_ones()) {
+        let is_open = self.is_open(chunk.disk());
+        if let Some(free) = before.filter(|_| is_open).map(|used| self.chunk_pages - used.count_ones()) {
             self.open.remove(&(free, chunk));
             self.free -= free as usize;
         }
         let Some(used) = update(before.unwrap_or(0)) else { return };
-        let free = self.chunk_pages - used.count_ones();
+        let free = if is_open { self.chunk_pages - used.count_ones() } else { 0 };
         self.chunks.insert(chunk, used);
         self.open.extend((free > 0).then_some((free, chunk)));
         self.free += free as usize;

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `state` | the parts of the state in memory: journal, checkpoints, grants, space |
 //! | `create`, `grow`, `import`, `isolation`, `import_count` | how a pool comes into service |
+//! | `suspension`, `removal` | how it goes on without a member disk |
 //! | `load`, `journal_replay`, `conversion` | how its stored state is read |
 //! | `volumes`, `deletion`, `snapshots`, `full_copy`, `trash` | operations on volumes |
 //! | `replicas`, `record_pages`, `changes` | state of replicas, and plans of rebuilds |
@@ -58,6 +59,7 @@ mod record_fields;
 mod record_pages;
 mod references;
 mod regions;
+mod removal;
 mod replicas;
 mod reservations;
 mod salvaged_pages;
@@ -66,6 +68,7 @@ mod snapshots;
 mod space_waiters;
 mod state;
 mod suspects;
+mod suspension;
 mod trash;
 mod usage;
 mod volumes;
@@ -77,6 +80,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use basalt_bdev::BlockSize;
 use basalt_reactor::Handle;
@@ -91,6 +95,7 @@ pub use inspect::{
     inspect, repair,
 };
 pub use integrity::ChecksumStats;
+pub use removal::Removal;
 pub use scrub::{ScrubError, ScrubSettings, ScrubStatus};
 pub use snapshots::{NewSnapshot, SnapshotDifference};
 pub use trash::TrashedVolume;
@@ -210,6 +215,8 @@ struct VolumeData {
     reclaimable: u64,
     /// Counter of the changes of the record and the map.
     changes: u64,
+    /// Number of the last map change that has undone another one, for a suspension.
+    last_undo: u64,
     /// True for a thick volume that is about to be deleted, and so has no reservation.
     is_waived: bool,
     checksums: Arc<Switch>,
@@ -239,8 +246,18 @@ pub enum PoolHealth {
 pub struct DiskStatus {
     /// Record in the pool's root.
     pub record: DiskRecord,
-    /// Name as the caller gave it. `None`: the disk is missing.
+    /// Name as the caller gave it. `None`: the disk is missing, or the index is vacant.
     pub name: Option<String>,
+    /// True if the disk has failed, and the pool goes on without it until its next import.
+    pub is_suspended: bool,
+}
+
+impl DiskStatus {
+    /// True if the pool lists the disk, and was imported without it.
+    #[must_use]
+    pub fn is_missing(&self) -> bool {
+        self.name.is_none() && !self.record.is_vacant()
+    }
 }
 
 impl Pool {
@@ -307,13 +324,15 @@ impl Pool {
         }
     }
 
-    /// Disks of the pool, the lead first.
+    /// Disks of the pool by index, the lead first. An index whose disk was removed is vacant.
     #[must_use]
     pub fn disks(&self) -> Vec<DiskStatus> {
         let disks = self.inner.disks.borrow();
         let names = disks.iter().map(|disk| disk.as_ref().map(|disk| disk.name.clone()));
         let records = self.inner.records.borrow();
-        records.iter().zip(names).map(|(record, name)| DiskStatus { record: *record, name }).collect()
+        let is_suspended = (0..).map(|index| self.inner.shared.suspended() & 1_u64 << index != 0);
+        let all = records.iter().zip(names).zip(is_suspended);
+        all.map(|((record, name), is_suspended)| DiskStatus { record: *record, name, is_suspended }).collect()
     }
 
     /// Highest desired-state revision that the pool knows.
@@ -367,6 +386,7 @@ impl VolumeData {
             frozen: 0,
             reclaimable: 0,
             changes: 0,
+            last_undo: 0,
             is_waived: false,
         }
     }
@@ -375,6 +395,11 @@ impl VolumeData {
     fn touch(&mut self) {
         self.page = None;
         self.changes += 1;
+    }
+
+    /// Returns whether a suspension has undone an acknowledged write, so that the volume serves no more.
+    fn is_rolled_back(&self) -> bool {
+        self.device.as_ref().is_some_and(|device| device.shared().is_rolled_back.load(Ordering::Acquire))
     }
 
     /// Notes the leaves that no other volume outside the trash has. The holders of their chunks are changing.

@@ -54,6 +54,10 @@ pub(crate) struct PoolShared {
     data_starts: [AtomicU64; DISKS_MAX],
     /// Bits of the disks on which a power failure may tear a unit.
     tearing_disks: AtomicU64,
+    /// Bits of the members that have failed, and that the pool's flushes leave out.
+    suspended: AtomicU64,
+    /// Bits of the indexes whose disks were removed.
+    vacant: AtomicU64,
 }
 
 /// Leaf whose chunks compaction is moving, in whatever family. It is set before the batch's grace period, so
@@ -97,12 +101,18 @@ pub(crate) fn cache_lifetime_of<'a>(
     any.then(|| hasher.finish() | 1)
 }
 
+/// Sets the entry of a disk in a list by index, which grows for the next index.
+pub(crate) fn put<T>(list: &mut Vec<T>, index: usize, entry: T) {
+    if index == list.len() { list.push(entry) } else { list[index] = entry }
+}
+
 impl PoolShared {
     pub(crate) fn new(
         id: PoolId,
         block: BlockSize,
         extent_bytes: u64,
         disks: Vec<Option<MappedDisk>>,
+        vacant: u64,
     ) -> Self {
         let volatile = disks.iter().flatten().any(|disk| disk.device.info().volatile_write_cache());
         let shared = Self {
@@ -118,8 +128,10 @@ impl PoolShared {
             disks: RwLock::default(),
             data_starts: std::array::from_fn(|_| AtomicU64::new(0)),
             tearing_disks: AtomicU64::new(0),
+            suspended: AtomicU64::new(0),
+            vacant: AtomicU64::new(vacant),
         };
-        disks.into_iter().for_each(|disk| shared.add_disk(disk));
+        disks.into_iter().enumerate().for_each(|(index, disk)| shared.set_disk(index, disk));
         shared.allow_unflushed_groups(true);
         shared
     }
@@ -131,6 +143,7 @@ impl PoolShared {
 
     /// Lifetime of the write caches of some disks. `of` has their bits.
     pub(crate) fn cache_lifetime_of(&self, of: u64) -> Option<u64> {
+        let of = of & !self.vacant.load(Ordering::Acquire);
         let disks = self.disks.read().unwrap_or_else(PoisonError::into_inner);
         cache_lifetime_of(disks.iter().map(|disk| disk.as_ref().map(|disk| disk.device.info())), of)
     }
@@ -143,21 +156,40 @@ impl PoolShared {
     }
 
     /// Allows or forbids journal groups without a flush before them. They stay forbidden where a cache's
-    /// lifetime is unknown.
+    /// lifetime is unknown, and while a disk is suspended.
     pub(crate) fn allow_unflushed_groups(&self, allowed: bool) {
-        let lifetime = self.cache_lifetime_of(u64::MAX);
+        let lifetime = self.cache_lifetime_of(u64::MAX).filter(|_| self.suspended() == 0);
         self.cache_lifetime.store(lifetime.filter(|_| allowed).unwrap_or(0), Ordering::Release);
     }
 
-    /// Adds the next disk. `None`: it is missing.
-    pub(crate) fn add_disk(&self, disk: Option<MappedDisk>) {
+    /// Sets the disk of the next index, or of a vacant one. `None`: there is none.
+    pub(crate) fn set_disk(&self, index: usize, disk: Option<MappedDisk>) {
         let mut disks = self.disks.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(disk) = &disk {
             let start = self.block.blocks_in(disk.data_offset).0;
-            self.data_starts[disks.len()].store(start, Ordering::Release);
-            self.tearing_disks.fetch_or(u64::from(disk.tears_units) << disks.len(), Ordering::Release);
+            self.data_starts[index].store(start, Ordering::Release);
+            self.tearing_disks.fetch_or(u64::from(disk.tears_units) << index, Ordering::Release);
+            self.vacant.fetch_and(!(1 << index), Ordering::Release);
         }
-        disks.push(disk);
+        put(&mut disks, index, disk);
+    }
+
+    /// Makes the index of a member vacant.
+    pub(crate) fn vacate(&self, index: usize) {
+        self.set_disk(index, None);
+        self.vacant.fetch_or(1 << index, Ordering::Release);
+        self.suspended.fetch_and(!(1 << index), Ordering::Release);
+    }
+
+    /// Bits of the suspended members.
+    pub(crate) fn suspended(&self) -> u64 {
+        self.suspended.load(Ordering::Acquire)
+    }
+
+    /// Suspends the members with these bits.
+    pub(crate) fn suspend(&self, disks: u64) {
+        self.suspended.fetch_or(disks, Ordering::AcqRel);
+        self.allow_unflushed_groups(false);
     }
 
     /// True if a power failure may tear a unit of a disk.
@@ -206,7 +238,8 @@ impl PoolShared {
     }
 
     pub(crate) fn disks_are_read_only(&self) -> bool {
-        self.devices().iter().any(|disk| disk.info().read_only())
+        let working = (0..DISKS_MAX).filter(|disk| self.suspended() & 1 << disk == 0);
+        working.filter_map(|disk| self.device(disk)).any(|disk| disk.info().read_only())
     }
 
     /// Device statistics that volumes report: the temperature of the hottest disk.

@@ -270,7 +270,7 @@ impl SlowPath {
     async fn flush(&self) -> Result<(), IoError> {
         self.check()?;
         if self.volume.has_pending_changes() {
-            return self.call(MetadataRequest::Sync).await.map(drop);
+            return self.sync().await;
         }
         let flush = async |disk| self.disk(disk)?.flush().await;
         join_all(self.volume.disks().map(&flush)).await.into_iter().collect()
@@ -278,9 +278,16 @@ impl SlowPath {
 
     /// Makes changes of the extent map durable, if there are any that are not.
     async fn sync_pending(&self) -> Result<(), IoError> {
-        match self.volume.has_pending_changes() {
-            true => self.call(MetadataRequest::Sync).await.map(drop),
-            false => Ok(()),
+        if self.volume.has_pending_changes() { self.sync().await } else { Ok(()) }
+    }
+
+    /// Makes all earlier writes durable, data and map changes.
+    async fn sync(&self) -> Result<(), IoError> {
+        self.call(MetadataRequest::Sync).await?;
+        // The pool's flush has left its suspended disks out.
+        match self.volume.disks_used.load(Ordering::Acquire) & self.volume.pool.suspended() {
+            0 => Ok(()),
+            _ => Err(IoError::Medium),
         }
     }
 

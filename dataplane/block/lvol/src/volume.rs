@@ -100,6 +100,12 @@ impl LogicalVolume {
         Verifier::new(&self.shared, handle, self.shared.fence_count.load(Ordering::Acquire))
     }
 
+    /// Refuses all further requests, because the volume would show older data than it has acknowledged.
+    pub(crate) fn roll_back(&self) {
+        self.shared.is_rolled_back.store(true, Ordering::Release);
+        self.remove();
+    }
+
     /// Refuses all further requests.
     pub(crate) fn remove(&self) {
         self.shared.info.set_removed();

@@ -50,6 +50,8 @@ pub(crate) struct VolumeShared {
     pub(crate) raised_epoch: RaisedEpoch,
     /// True while its requests are not to fill a cache below the pool.
     pub(crate) uncached: Arc<AtomicBool>,
+    /// True once a suspension has undone one of its acknowledged writes.
+    pub(crate) is_rolled_back: AtomicBool,
     pub(crate) thick: bool,
     pub(crate) is_snapshot: bool,
     pub(crate) checksums: Arc<Switch>,
@@ -87,6 +89,7 @@ impl VolumeShared {
             fence_count: AtomicU64::new(0),
             raised_epoch: RaisedEpoch::new(record.epoch),
             uncached: Arc::default(),
+            is_rolled_back: AtomicBool::new(false),
             thick: record.flags.thick,
             is_snapshot: record.flags.snapshot,
             checksums: Arc::clone(checksums),

@@ -435,7 +435,7 @@ fn write_pool(text: &mut String, found: &Inspection) -> std::fmt::Result {
         found.metadata_pages_used,
         found.metadata_pages
     )?;
-    for (index, disk) in found.disks.iter().enumerate() {
+    for (index, disk) in found.disks.iter().enumerate().filter(|(_, disk)| !disk.is_vacant()) {
         let name = disk.name.as_deref().unwrap_or("missing");
         let (mib, id) = (disk.device_bytes >> 20, disk.id);
         write!(text, "disk {index} {id}: {name}, {mib} MiB, {} extents", disk.extents)?;

@@ -114,11 +114,11 @@ impl Member {
         Ok(Self(Rc::new(Inner {
             handle: handle.clone(),
             pool: pool.clone(),
+            boot: Cell::new(pool.boot_id_of(&volume)),
             volume,
             block,
             session: Cell::new(session),
             phase: RefCell::new(Phase::Ended),
-            boot: Cell::new(pool.boot_id()),
             lease: Cell::new(lease.filter(|_| !planted!("member-forgets-lease"))),
             slot: RefCell::default(),
             lease_waiter: RefCell::default(),
@@ -295,7 +295,8 @@ impl Inner {
     async fn fence(&self, session: Session) -> Result<Arc<SessionDevice>, CallError> {
         self.check_fencing(session)?;
         let mut begun = self.pool.begin_session(self.volume.id(), session).await;
-        let may_read = self.alone_at.get() == Some(session.epoch) && self.pool.boot_id().is_some();
+        let may_read =
+            self.alone_at.get() == Some(session.epoch) && self.pool.boot_id_of(&self.volume).is_some();
         let reads_only = may_read && matches!(begun, Err(VolumeError::ReadOnly(_)));
         if reads_only {
             self.check_fencing(session)?;
@@ -481,7 +482,7 @@ impl Inner {
     }
 
     fn check_boot(&self) {
-        let boot = self.pool.boot_id();
+        let boot = self.pool.boot_id_of(&self.volume);
         if self.boot.replace(boot) != boot {
             self.end_session(Phase::Ended);
             let (pool, id) = (self.pool.clone(), self.volume.id());

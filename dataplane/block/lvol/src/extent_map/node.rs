@@ -123,6 +123,14 @@ impl Node {
         }
     }
 
+    /// Returns whether one of its pages lies on a disk with these bits.
+    pub(super) fn lies_on(&self, disks: u64) -> bool {
+        match &*self.stored.borrow() {
+            Stored::Dirty(_) => false,
+            Stored::Pages { guards, .. } => guards.iter().any(|page| disks & 1 << page.number().disk() != 0),
+        }
+    }
+
     /// Returns the level above the leaves.
     pub(crate) fn level(&self) -> u16 {
         match &self.body {

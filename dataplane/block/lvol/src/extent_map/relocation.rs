@@ -21,7 +21,50 @@ pub(crate) struct Relocation<'a> {
     visited: BTreeMap<*const Node, (Rc<Node>, Option<Rc<Node>>)>,
 }
 
+/// Replacement of all nodes with a page on some disks by dirty ones. Like a relocation, it must be applied to
+/// every map in one step.
+pub(crate) struct Rewrite {
+    /// Bits of the disks.
+    disks: u64,
+    /// Visited nodes that several maps share, with their successors.
+    visited: BTreeMap<*const Node, (Rc<Node>, Option<Rc<Node>>)>,
+}
+
+impl Rewrite {
+    pub(crate) fn new(disks: u64) -> Self {
+        Self { disks, visited: BTreeMap::new() }
+    }
+
+    /// Returns the node that replaces one. `None`: it stays.
+    fn successor(&mut self, node: &Rc<Node>, pages: &Rc<PageAllocator>) -> Option<Rc<Node>> {
+        if let Some((_, successor)) = self.visited.get(&Rc::as_ptr(node)) {
+            return successor.clone();
+        }
+        let mut body = node.lies_on(self.disks).then(|| node.body.clone());
+        if let Body::Inner { children, .. } = &node.body {
+            for (index, child) in children.iter().enumerate() {
+                if let Some(successor) = child.as_ref().and_then(|child| self.successor(child, pages))
+                    && let Body::Inner { children, .. } = body.get_or_insert_with(|| node.body.clone())
+                {
+                    children[index] = Some(successor);
+                }
+            }
+        }
+        let successor = body.map(|body| Rc::new(node.successor(body, pages)));
+        if node.links() > 1 {
+            self.visited.insert(Rc::as_ptr(node), (Rc::clone(node), successor.clone()));
+        }
+        successor
+    }
+}
+
 impl ExtentMap {
+    /// Applies a rewrite, and returns whether the map has changed.
+    pub(crate) fn rewrite_all(&mut self, rewrite: &mut Rewrite) -> bool {
+        let Some(root) = &mut self.root else { return false };
+        rewrite.successor(root, &self.pages).map(|successor| *root = successor).is_some()
+    }
+
     /// Applies a relocation, and returns whether the map has changed.
     pub(crate) fn relocate(
         &mut self,

@@ -133,6 +133,23 @@ pub struct DiskRecord {
     pub last_import: u32,
 }
 
+impl DiskRecord {
+    /// Record of an index whose disk was removed.
+    pub const VACANT: Self = Self {
+        id: DiskId(uuid::Uuid::nil()),
+        device_bytes: 0,
+        data_offset: 0,
+        extents: 0,
+        metadata_pages: 0,
+        last_import: 0,
+    };
+
+    /// Returns whether the index has no disk.
+    pub fn is_vacant(&self) -> bool {
+        *self == Self::VACANT
+    }
+}
+
 /// Root of a pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Root {
@@ -217,6 +234,11 @@ impl Root {
             *raw = RawDisk::of(Some(disk));
         }
         twin_of(headers, |page| put(page, PAGE_HEADER_BYTES, &raw))
+    }
+
+    /// Bits of the vacant indexes.
+    pub fn vacant(&self) -> u64 {
+        (0..).zip(&self.disks).filter(|(_, disk)| disk.is_vacant()).map(|(index, _)| 1_u64 << index).sum()
     }
 
     /// Decodes a root from a page whose checksum was right.

@@ -9,16 +9,16 @@ use std::sync::Arc;
 
 use basalt_clock::{mark, planted};
 use futures::StreamExt;
-use futures::future::join_all;
 use futures::stream;
 
 use super::checksum_table::table_id;
 use super::page_encoder::{PageBytes, PageEncoder, TopPages};
 use super::record_pages::RecordPages;
 use super::salvaged_pages::RetainedPages;
+use super::suspension::Failed;
 use super::{Inner, State, StoredPage, Volume, VolumeData};
 use crate::disk::DiskIo;
-use crate::error::{DiskFault, ReadOnlyReason};
+use crate::error::ReadOnlyReason;
 use crate::extent_map::FrozenMap;
 use crate::id::{Generation, VolumeId};
 use crate::layout::{
@@ -252,23 +252,35 @@ impl Inner {
         }
     }
 
+    /// Writes a checkpoint. If only members fail, they are suspended, and it is captured again under the same
+    /// number: no superblock names it yet. A resume cannot know that, and suspends none.
     async fn write(&self, mut checkpoint: Checkpoint) -> Result<(), ReadOnlyReason> {
-        let encoded = match checkpoint.encoded.take() {
-            Some(encoded) => encoded,
-            None => self.encode(&mut checkpoint).await?,
-        };
-        checkpoint.superblock.root = Some(encoded.root);
-        if let Err(fault) = self.write_encoded(&checkpoint.superblock, &encoded.pages).await {
+        let mut journal_lock = None;
+        loop {
+            let encoded = match checkpoint.encoded.take() {
+                Some(encoded) => encoded,
+                None => self.encode(&mut checkpoint).await?,
+            };
+            checkpoint.superblock.root = Some(encoded.root);
+            let Err(failed) = self.write_encoded(&checkpoint.superblock, &encoded.pages).await else {
+                self.note_checkpoint(checkpoint, encoded);
+                return Ok(());
+            };
+            if failed.spares_lead() && journal_lock.is_none() {
+                journal_lock = Some(self.journal_lock.lock().await);
+            }
+            if failed.spares_lead() && self.check_writable().is_ok() && self.suspend(failed.disks).await {
+                checkpoint = self.capture_locked(checkpoint.superblock.exported);
+                continue;
+            }
             mark!("lvol-commit-failed");
-            let reason = ReadOnlyReason::MetadataWriteFailed(Arc::new(fault));
+            let reason = ReadOnlyReason::MetadataWriteFailed(Arc::new(failed.fault));
             let mut state = self.state.borrow_mut();
             state.read_only = Some(reason.clone());
             checkpoint.encoded = Some(encoded);
             state.checkpoints.keep_unfinished(checkpoint);
             return Err(reason);
         }
-        self.note_checkpoint(checkpoint, encoded);
-        Ok(())
     }
 
     /// Notes that a checkpoint is durable.
@@ -366,35 +378,25 @@ impl Inner {
         Some(())
     }
 
-    async fn write_encoded(&self, superblock: &Superblock, pages: &PageBytes) -> Result<(), DiskFault> {
+    async fn write_encoded(&self, superblock: &Superblock, pages: &PageBytes) -> Result<(), Failed> {
         if planted!("lvol-superblock-before-pages") {
-            self.lead().write_superblock(superblock).await?;
+            self.lead().write_superblock(superblock).await.map_err(Failed::of_lead)?;
         }
         self.write_pages(pages).await?;
         // The superblock comes after the pages, and after the data that they name.
         if !planted!("lvol-no-flush-before-superblock") {
             self.flush_disks().await?;
         }
-        self.lead().write_superblock(superblock).await
+        self.lead().write_superblock(superblock).await.map_err(Failed::of_lead)
     }
 
-    async fn write_pages(&self, pages: &PageBytes) -> Result<(), DiskFault> {
+    async fn write_pages(&self, pages: &PageBytes) -> Result<(), Failed> {
         let writes = pages.iter().map(|(number, bytes)| async move {
             let (disk, offset) = self.locate_page(*number).expect("pages are allocated on present disks");
-            disk.write(offset, bytes).await
+            (number.disk(), disk.write(offset, bytes).await)
         });
-        let mut running = stream::iter(writes).buffer_unordered(WRITE_DEPTH);
-        let mut result = Ok(());
         // Wait for all, even after an error: a late write could hit a page that is reused by then.
-        while let Some(written) = running.next().await {
-            result = result.and(written);
-        }
-        result
-    }
-
-    /// Flushes the dirty disks, side by side.
-    pub(super) async fn flush_disks(&self) -> Result<(), DiskFault> {
-        join_all(self.present_disks().iter().map(|disk| disk.flush())).await.into_iter().collect()
+        Failed::among(stream::iter(writes).buffer_unordered(WRITE_DEPTH).collect::<Vec<_>>().await)
     }
 
     /// Returns the disk and byte offset of a page. `None`: the disk is missing.

@@ -25,11 +25,12 @@ use basalt_replica_wire::{ScrubRecord, Session};
 use self::link::Link;
 use self::view::Scope;
 use super::record_fields::key_of;
+use super::replicas::keeps_writes;
 use super::{
     Change, ChecksumStats, DiskStatus, NewPoolDisk, NewSnapshot, NewVolume, Pool, PoolHealth, PoolUsage,
-    ScrubStatus, TrashedVolume, VolumeSpace, VolumeStatus,
+    Removal, ScrubStatus, TrashedVolume, VolumeSpace, VolumeStatus,
 };
-use crate::error::{GrowError, ReadOnlyReason, VolumeError};
+use crate::error::{GrowError, ReadOnlyReason, RemoveError, VolumeError};
 use crate::id::{ClusterId, Epoch, Generation, PoolId, PurgeOrder, Revision, VolumeId};
 use crate::layout::{BootId, DiskLayout, Expendable, Membership, StoredRecord, VolumeRecord};
 use crate::volume::{LogicalVolume, VolumeAtEpoch};
@@ -177,6 +178,7 @@ impl PoolClient {
         extent_bytes() -> u64 = view.shared.extent_bytes;
         has_write_cache() -> bool = view.shared.volatile;
         boot_id() -> Option<BootId> = view.boot_id();
+        boot_id_of(volume: &LogicalVolume) -> Option<BootId> = keeps_writes(volume).then_some(view.summary.boot);
         layout() -> DiskLayout = view.summary.layout;
         logs_checksums() -> bool = view.summary.logs_checksums;
         last_checkpoint() -> u64 = view.summary.last_checkpoint;
@@ -221,6 +223,7 @@ impl PoolClient {
         export() -> Result<(), ReadOnlyReason>;
         add_disk(new: NewPoolDisk) -> Result<(), GrowError>;
         grow_disk(index: u32) -> Result<(), GrowError>;
+        remove_disk(index: usize) -> Result<Removal, RemoveError>;
         log_checksums() -> Done;
         create_volume(new: NewVolume) -> Device;
         snapshot(origin: VolumeId, new: NewSnapshot) -> Device;

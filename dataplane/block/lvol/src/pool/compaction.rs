@@ -84,6 +84,18 @@ impl Inner {
         goes_on
     }
 
+    /// Runs one batch from an extent of a family on, while a disk is being emptied. True if it has moved data.
+    pub(super) async fn move_off(self: &Rc<Self>, family: VolumeId, first: u64) -> bool {
+        let (free, reclaimable) = (self.state.borrow().space.free(), self.state.borrow().space.reclaimable());
+        if free < EXTENT && reclaimable > 0 {
+            self.purge(reclaimable.min(EXTENT)).await;
+        }
+        let _lock = self.compaction_lock.lock().await;
+        let before = self.state.borrow().compaction.stats().moved;
+        self.compact(Site { family, first }).await;
+        self.state.borrow().compaction.stats().moved > before
+    }
+
     /// Ends compaction permanently, and waits for the running batch.
     pub(super) async fn stop_compaction(&self) {
         self.state.borrow_mut().compaction.stop();

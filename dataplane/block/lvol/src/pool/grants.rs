@@ -117,8 +117,8 @@ impl Inner {
         data: GrantedData,
         durable: bool,
     ) {
-        let ok = data != GrantedData::Unwritten;
-        let open = {
+        let is_written = data != GrantedData::Unwritten;
+        let (open, ok) = {
             let mut state = self.state.borrow_mut();
             let Some(open) = state.grants.close(grant) else {
                 return reply(call, Err(IoError::Aborted));
@@ -126,15 +126,20 @@ impl Inner {
             if data == GrantedData::Cached {
                 state.journal.require_flush();
             }
+            let ok = is_written && !self.is_overtaken(&state, &open);
             state.end_grant(&open, ok);
             if ok {
                 self.note_moved_suspects(&open.chunks);
             }
-            open
+            if ok && data == GrantedData::Cached {
+                state.note_unflushed(&open);
+            }
+            (open, ok)
         };
         self.defer_frees();
         match ok {
             true => self.reply_when_committed(call, durable),
+            false if is_written => reply(call, Err(IoError::Medium)),
             false => reply(call, Ok(MetadataResponse::Done)),
         }
         self.retry_waiting(open.volume);

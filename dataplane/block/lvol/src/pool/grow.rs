@@ -10,7 +10,7 @@ use super::state::Until;
 use super::{Inner, Pool};
 use crate::error::{DiskRefusal, GrowError};
 use crate::layout::{DISKS_MAX, DiskRecord, Role, Superblock};
-use crate::pool_shared::{MappedDisk, PoolShared};
+use crate::pool_shared::{MappedDisk, PoolShared, put};
 
 impl Pool {
     /// Adds a disk. After a failure the pool is unchanged.
@@ -20,7 +20,8 @@ impl Pool {
     pub async fn add_disk(&self, new: NewPoolDisk) -> Result<(), GrowError> {
         let inner = &self.inner;
         let _lock = GrowthLock::begin(inner)?;
-        let index = inner.records.borrow().len();
+        let vacant = inner.state.borrow().members.reusable.trailing_zeros() as usize;
+        let index = vacant.min(inner.records.borrow().len());
         if index >= DISKS_MAX {
             return Err(GrowError::TooManyDisks);
         }
@@ -54,13 +55,15 @@ impl Pool {
         let record = DiskRecord { last_import, ..disk.record() };
         let mapped = MappedDisk::of(&disk.io, record.data_offset);
         let io = Rc::new(disk.io);
-        inner.disks.borrow_mut().push(Some(Rc::clone(&io)));
-        inner.records.borrow_mut().push(record);
-        inner.shared.add_disk(Some(mapped));
+        put(&mut inner.disks.borrow_mut(), index, Some(Rc::clone(&io)));
+        put(&mut inner.records.borrow_mut(), index, record);
+        inner.shared.set_disk(index, Some(mapped));
+        inner.state.borrow_mut().members.reusable &= !(1 << index);
         // No extent is allocated there before the root lists the disk.
-        inner.state.borrow_mut().space.add_disk();
+        inner.state.borrow_mut().space.add_disk(index);
+        inner.pages.set_area(index, 0);
         inner.commit().await?;
-        inner.pages.add_area(record.metadata_pages);
+        inner.pages.set_area(index, record.metadata_pages);
         inner.state.borrow_mut().space.grow_disk(index, record.extents);
         self.complete_table().await;
         io.write_superblock(&Superblock { role: Role::Member, sequence: 2, ..superblock }).await?;
@@ -110,7 +113,7 @@ impl Pool {
 }
 
 /// Guard that allows unflushed groups again when it is dropped.
-struct AllowUnflushedGroups<'a>(&'a PoolShared);
+pub(super) struct AllowUnflushedGroups<'a>(pub(super) &'a PoolShared);
 
 impl Drop for AllowUnflushedGroups<'_> {
     fn drop(&mut self) {
@@ -118,7 +121,7 @@ impl Drop for AllowUnflushedGroups<'_> {
     }
 }
 
-/// Lock for one growth at a time.
+/// Lock for one growth or removal at a time.
 pub(super) struct GrowthLock<'a>(&'a Inner);
 
 impl<'a> GrowthLock<'a> {

@@ -16,7 +16,7 @@ use super::isolation::IsolationCauses;
 use super::metadata_image::{LoadedVolume, MetadataImage};
 use super::page_encoder::TopPages;
 use super::salvaged_pages::RetainedPages;
-use super::state::{Checkpoints, Journal, Position, Space};
+use super::state::{Checkpoints, Journal, Members, Position, Space};
 use super::{Inner, Pool, State, Volume, metadata_server};
 use crate::disk::PoolDisk;
 use crate::error::ImportError;
@@ -39,7 +39,29 @@ impl Pool {
         cluster: ClusterId,
         disks: Vec<PoolDisk>,
     ) -> Result<Self, ImportError> {
+        Self::import_image(handle, MetadataImage::read(handle, cluster, disks).await?).await
+    }
+
+    /// Same as [`Self::import`], for a pool whose missing members are not expected back. Unflushed writes whose
+    /// journal groups depend on them are lost as in a power failure, so that the pool is writable.
+    ///
+    /// # Errors
+    /// As for [`Self::import`].
+    pub async fn import_without_missing(
+        handle: &Handle,
+        cluster: ClusterId,
+        disks: Vec<PoolDisk>,
+    ) -> Result<Self, ImportError> {
         let mut image = MetadataImage::read(handle, cluster, disks).await?;
+        // A pool that stays read-only keeps the groups, so their volumes stay isolated.
+        let undecided = std::mem::take(&mut image.replay.undecided);
+        if image.read_only().is_some() {
+            image.replay.undecided = undecided;
+        }
+        Self::import_image(handle, image).await
+    }
+
+    async fn import_image(handle: &Handle, mut image: MetadataImage) -> Result<Self, ImportError> {
         let (needs_checkpoint, is_converted) = (image.needs_checkpoint(), image.convert());
         let pool = assemble(image, handle);
         pool.inner.start_log().await;
@@ -76,9 +98,9 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
     let MetadataImage { superblock, loader, present, top, replay, volumes, replaced, .. } = image;
     let mapped = mapped_disks(&loader.records, &present);
     let block = causes.blocks[0].expect("the lead was found");
-    let shared = Arc::new(PoolShared::new(superblock.pool, block, superblock.geometry.extent_bytes, mapped));
+    let (extent_bytes, vacant) = (superblock.geometry.extent_bytes, top.root.vacant());
+    let shared = Arc::new(PoolShared::new(superblock.pool, block, extent_bytes, mapped, vacant));
     let (metadata, calls) = metadata_queue();
-    let allocator = allocator_of(top.root.layout, &loader.records, &present);
     let first = top.root.first_group;
     let position = Position { used: 0, sequence: replay.next, checkpoint: superblock.sequence, first };
     let state = State {
@@ -86,7 +108,8 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         journal: Journal::new(position, !replay.records.is_empty()),
         checkpoints: Checkpoints::new(superblock.clone()),
         grants: Default::default(),
-        space: Space::new(allocator),
+        space: Space::new(allocator_of(top.root.layout, &loader.records, &present)),
+        members: Members::new(vacant),
         chunk_bytes: shared.chunk_bytes(),
         pages: Rc::clone(&loader.pages),
         reservations: Default::default(),

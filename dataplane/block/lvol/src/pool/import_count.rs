@@ -65,13 +65,18 @@ impl Pool {
 impl Inner {
     /// Increments the import count in memory. False if no member disk is present, so that no count is needed.
     pub(super) fn count_import(&self) -> bool {
-        let known = self.records.borrow().iter().map(|record| record.last_import).max();
         let counts = self.disks.borrow().iter().skip(1).any(Option::is_some);
         if counts {
-            let mut state = self.state.borrow_mut();
-            state.import_count = state.import_count.max(known.unwrap_or(0)).saturating_add(1);
+            self.raise_import_count();
         }
         counts
+    }
+
+    /// Raises the import count in memory above that of every member.
+    pub(super) fn raise_import_count(&self) {
+        let known = self.records.borrow().iter().map(|record| record.last_import).max();
+        let mut state = self.state.borrow_mut();
+        state.import_count = state.import_count.max(known.unwrap_or(0)).saturating_add(1);
     }
 
     /// Writes the import count to the member disks, then a root that records it for each. A member that

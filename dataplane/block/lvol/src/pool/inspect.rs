@@ -165,10 +165,12 @@ impl MetadataImage {
 
     fn findings_of_disks(&self, disks: &[InspectedDisk]) -> Vec<Finding> {
         let missing =
-            disks.iter().enumerate().filter(|(_, disk)| disk.name.is_none()).map(|(index, disk)| {
-                let explanation = "is missing; volumes with data on it are isolated until it is back";
-                Finding::new(format!("disk {index} ({})", disk.id), explanation, Remedy::ByHand)
-            });
+            disks.iter().enumerate().filter(|(_, disk)| disk.name.is_none() && !disk.is_vacant()).map(
+                |(index, disk)| {
+                    let explanation = "is missing; volumes with data on it are isolated until it is back";
+                    Finding::new(format!("disk {index} ({})", disk.id), explanation, Remedy::ByHand)
+                },
+            );
         let stale =
             self.stale_disks().iter().map(|old| Finding::new("pool", old.to_string(), Remedy::ByHand));
         let unknown = self.unknown_features().map(|disk| {

@@ -39,6 +39,7 @@ use basalt_clock::{mark, planted};
 
 use super::Inner;
 use super::state::Until;
+use super::suspension::Failed;
 use crate::error::{DiskFault, ReadOnlyReason};
 use crate::layout::{GroupId, GroupValidity, JournalRecord, encode_group};
 
@@ -50,6 +51,8 @@ enum Attempt {
     Done,
     /// The journal has no room for it.
     Full,
+    /// The flush of a member has failed, and only a checkpoint can suspend that disk.
+    MemberFailed,
 }
 
 impl Inner {
@@ -73,18 +76,22 @@ impl Inner {
                     continue;
                 };
                 if self.state.borrow().journal.reached(Until::Written) >= wanted && self.flush_suffices() {
-                    self.flush_written().await.map_err(|fault| self.journal_failed(fault))?;
-                    return Ok(true);
-                }
-                match self.write_group(until).await? {
-                    Attempt::Done => {
-                        self.checkpoint_if_due();
-                        return Ok(true);
+                    match self.flush_written().await {
+                        Ok(()) => return Ok(true),
+                        Err(failed) if failed.spares_lead() => {}
+                        Err(failed) => return Err(self.journal_failed(failed.fault)),
                     }
-                    Attempt::Full => {}
+                } else {
+                    match self.write_group(until).await? {
+                        Attempt::Done => {
+                            self.checkpoint_if_due();
+                            return Ok(true);
+                        }
+                        Attempt::Full => mark!("lvol-journal-full"),
+                        Attempt::MemberFailed => {}
+                    }
                 }
             }
-            mark!("lvol-journal-full");
             self.checkpoint().await?;
         }
     }
@@ -96,12 +103,16 @@ impl Inner {
             return Ok(());
         }
         // Another caller did the commit. Its flush may have come before data that was written in place.
-        self.flush_disks().await.map_err(|fault| ReadOnlyReason::MetadataWriteFailed(Arc::new(fault)))
+        match self.flush_disks().await {
+            Ok(()) => Ok(()),
+            Err(failed) if failed.spares_lead() => self.commit().await,
+            Err(failed) => Err(ReadOnlyReason::MetadataWriteFailed(Arc::new(failed.fault))),
+        }
     }
 
     /// Flushes the disks if the journal requires it. That makes all written groups durable, unless some are
     /// unflushed ones, which need a flushed group after them.
-    async fn flush_written(&self) -> Result<(), DiskFault> {
+    async fn flush_written(&self) -> Result<(), Failed> {
         let written = self.state.borrow().journal.reached(Until::Written);
         if self.state.borrow_mut().journal.take_flush() {
             self.flush_disks().await.inspect_err(|_| self.state.borrow_mut().journal.require_flush())?;
@@ -162,7 +173,7 @@ impl Inner {
                 }
                 Ok(Attempt::Done)
             }
-            Ok(Attempt::Full) => Ok(Attempt::Full),
+            Ok(other) => Ok(other),
             Err(fault) => Err(self.journal_failed(fault)),
         }
     }
@@ -171,7 +182,11 @@ impl Inner {
         let validity = if durable { GroupValidity::Always } else { self.validity_of(records) };
         // A flushed group is written only once its data and all earlier groups are durable.
         if validity == GroupValidity::Always && !planted!("lvol-journal-before-data") {
-            self.flush_written().await?;
+            match self.flush_written().await {
+                Ok(()) => {}
+                Err(failed) if failed.spares_lead() => return Ok(Attempt::MemberFailed),
+                Err(failed) => return Err(failed.fault),
+            }
         }
         let lead = self.lead();
         let block = lead.block().bytes() as usize;
@@ -220,7 +235,7 @@ impl Inner {
     }
 
     /// Starts a checkpoint in the background, unless one is about to start.
-    fn start_checkpoint(self: &Rc<Self>) {
+    pub(super) fn start_checkpoint(self: &Rc<Self>) {
         if self.checkpoint_wanted.replace(true) {
             return;
         }

@@ -48,9 +48,15 @@ struct FoundGroups {
     damaged: bool,
 }
 
-/// Returns whether a group is valid now. `None`: that depends on a missing disk.
-pub(super) fn is_valid(present: &[Option<&DeviceInfo>], validity: GroupValidity) -> Option<bool> {
+/// Returns whether a group is valid now. `None`: that depends on a missing disk. `vacant` has the bits of the
+/// indexes without a disk.
+pub(super) fn is_valid(
+    present: &[Option<&DeviceInfo>],
+    vacant: u64,
+    validity: GroupValidity,
+) -> Option<bool> {
     let GroupValidity::WhileCachesLive { cache_lifetime, disks } = validity else { return Some(true) };
+    let disks = disks & !vacant;
     let missing = (0..).zip(present).any(|(index, disk): (u32, _)| disk.is_none() && disks & 1 << index != 0);
     (!missing).then(|| cache_lifetime_of(present.iter().copied(), disks) == Some(cache_lifetime))
 }

@@ -65,10 +65,14 @@ impl MetadataImage {
         };
         let superblock = lead.superblock.clone();
         let (root, copy_damaged) = read_root(&lead.io, &superblock).await?;
-        // Power failed while such a disk was being added: the root does not list it.
-        found.retain(|disk| {
-            let listed = root.disks.iter().any(|record| record.id == disk.superblock.disk);
-            listed || disk.superblock.role != Role::MemberInCreation
+        // The root lists no disk whose addition was interrupted, and none that was removed. A disk that joined
+        // after this root was written has no lower import count, and shows that the lead is a stale copy.
+        found.retain(|DiscoveredDisk { superblock: disk, .. }| {
+            let listed = root.disks.iter().any(|record| record.id == disk.disk);
+            let was_removed = disk.role == Role::Member
+                && (disk.disk_index as usize) < root.disks.len()
+                && disk.last_import < root.import_count;
+            listed || !(was_removed || disk.role == Role::MemberInCreation)
         });
         let mut present = assign_disks(found, &root.disks)?;
         let stale_disks = exclude_stale_disks(&mut present, &root)?;
@@ -84,7 +88,7 @@ impl MetadataImage {
         let lead = Rc::clone(&present[0].as_ref().ok_or(ImportError::LeadMissing)?.io);
         let devices: Vec<_> =
             present.iter().map(|disk| disk.as_ref().map(|disk| disk.io.device.info())).collect();
-        let valid = |validity| is_valid(&devices, validity);
+        let valid = |validity| is_valid(&devices, top.root.vacant(), validity);
         let replay = read_journals(&lead, &superblock, &top.root, valid).await?;
         salvage_damaged(&loader, &mut volumes, &replay.records).await?;
         loader.forget_nodes();
@@ -165,7 +169,8 @@ impl MetadataImage {
 
     pub(super) fn isolation_causes(&self) -> IsolationCauses {
         let block = |disk: &Option<DiscoveredDisk>| disk.as_ref().map(|disk| disk.io.block());
-        let missing = (0..).zip(&self.present).find_map(|(number, disk)| disk.is_none().then_some(number));
+        let mut disks = (0..).zip(self.present.iter().zip(&self.loader.records));
+        let missing = disks.find(|(_, (disk, record))| disk.is_none() && !record.is_vacant()).map(|it| it.0);
         IsolationCauses {
             blocks: self.present.iter().map(block).collect(),
             missing,

@@ -69,10 +69,10 @@ impl Inner {
             return reply(call, Ok(MetadataResponse::Done));
         }
         let until = if durable { Until::Durable } else { Until::Written };
-        let inner = Rc::clone(self);
+        let (inner, seen) = (Rc::clone(self), self.state.borrow().journal.last());
         drop(self.handle.spawn(async move {
-            let committed = inner.commit_map_changes(until).await;
-            reply(call, committed.map(|_| MetadataResponse::Done).map_err(|_| IoError::Medium));
+            let holds = inner.commit_map_changes(until).await.is_ok() && !inner.was_undone(call.volume, seen);
+            reply(call, if holds { Ok(MetadataResponse::Done) } else { Err(IoError::Medium) });
         }));
     }
 

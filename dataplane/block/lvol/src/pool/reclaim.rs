@@ -54,7 +54,8 @@ impl Inner {
     async fn unmap_and_free(&self, runs: Vec<ExtentRun>) {
         let _in_progress = InProgress::begin(&self.unmapping);
         for run in runs {
-            if let Some((disk, offset, bytes)) = self.locate(&run)
+            let is_dead = self.dead_disks(&self.state.borrow()) & 1 << run.disk != 0;
+            if let Some((disk, offset, bytes)) = self.locate(&run).filter(|_| !is_dead)
                 && disk.unmap(offset, bytes).await.is_err()
             {
                 self.unmap_failures.set(self.unmap_failures.get() + 1);

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use basalt_bdev::IoError;
 use basalt_clock::{Instant, planted};
-use futures::future::{join, join_all, join3};
+use futures::future::{join, join3};
 use futures::lock::{Mutex, MutexGuard};
 use futures::{StreamExt, stream};
 
@@ -29,6 +29,7 @@ use self::hot::Heat;
 use super::Inner;
 use super::quiesce::POLL_MAX;
 use super::space_waiters::WAIT_MAX;
+use super::suspension::indexes;
 use crate::checksums::cache::{Page, Pinned, WAYS};
 use crate::checksums::{disk_of, length};
 use crate::error::{DiskFault, FaultCause};
@@ -36,7 +37,7 @@ use crate::layout::checksums::{
     Entries, Entry, PAGE_ENTRIES, REGION_PAGES, REGION_UNITS, closed_mark, decode_entries, encode_entries,
     log_of_mark, open_mark,
 };
-use crate::layout::{DISKS_MAX, PAGE_BYTES};
+use crate::layout::{DiskRecord, PAGE_BYTES};
 
 /// Interval of the polls for idle regions. A region closes after one to two of them without a write.
 const IDLE_POLL: Duration = Duration::from_secs(10);
@@ -369,6 +370,10 @@ impl Inner {
             match self.store_page(slot, false).await {
                 Ok(()) if slot.evict() => return Ok(Some(slot)),
                 Ok(()) => {}
+                // The pages of a suspended disk must not keep the slots from other disks.
+                Err(_) if self.is_suspended(region.number) && (slot.take_dirty(), slot.evict()).1 => {
+                    return Ok(Some(slot));
+                }
                 Err(error) => result = Err(error),
             }
         }
@@ -461,10 +466,19 @@ impl Inner {
 
     /// Flushes the disks with these bits, and returns the bits of those that have succeeded.
     async fn flush_some(&self, disks: u64) -> u64 {
-        let flushes = (0..DISKS_MAX)
-            .filter(|index| disks & 1 << *index != 0)
-            .map(async |index| self.disk(index)?.flush().await.is_ok().then_some(1_u64 << index));
-        join_all(flushes).await.into_iter().flatten().sum()
+        let is_missing = |index: &usize| {
+            self.disk(*index).is_none()
+                && !self.records.borrow().get(*index).is_some_and(DiskRecord::is_vacant)
+        };
+        let missing: u64 = indexes(disks).filter(is_missing).map(|index| 1 << index).sum();
+        let failed = self.flush_chosen(disks & !self.shared.suspended()).await.err();
+        disks & !(missing | self.shared.suspended() | failed.map_or(0, |failed| failed.disks))
+    }
+
+    /// True if a region's data lies on a suspended disk. Its part of the table is neither read nor written
+    /// then, because changed pages may have been dropped.
+    fn is_suspended(&self, region: u64) -> bool {
+        self.shared.suspended() & 1 << disk_of(region * REGION_UNITS) != 0
     }
 
     async fn mark_closed(&self, region: &Region, writes: u64, is_flushed: bool) {
@@ -497,6 +511,9 @@ impl Inner {
 
     /// Reads pages of a region. The result is empty if they are missing or unreadable.
     async fn read_table(&self, region: u64, page: u64, pages: u64) -> Result<Vec<u8>, IoError> {
+        if self.is_suspended(region) {
+            return Err(IoError::Medium);
+        }
         let place = self.locate_region(region).and_then(|(disk, offset)| Some((self.disk(disk)?, offset)));
         let Some((disk, offset)) = place else { return Ok(Vec::new()) };
         match disk.read(offset + page * PAGE_BYTES as u64, pages * PAGE_BYTES as u64).await.map_err(io_error)
@@ -510,6 +527,9 @@ impl Inner {
     async fn write_table(&self, region: u64, page: u64, bytes: &[u8], durably: bool) -> Result<(), IoError> {
         if !self.may_write_table() {
             return Err(IoError::ReadOnly);
+        }
+        if self.is_suspended(region) {
+            return Err(IoError::Medium);
         }
         let Some((disk, offset)) = self.locate_region(region) else { return Ok(()) };
         let (disk, offset) = (self.disk(disk).ok_or(IoError::Medium)?, offset + page * PAGE_BYTES as u64);

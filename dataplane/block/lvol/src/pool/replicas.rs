@@ -3,6 +3,7 @@
 
 use std::num::NonZeroU64;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 
 use basalt_bdev::{BlockDevice, BlockSize, Condition};
 use basalt_clock::planted;
@@ -14,7 +15,7 @@ use super::{Pool, Volume, VolumeData};
 use crate::error::VolumeError;
 use crate::id::{Epoch, VolumeId};
 use crate::layout::{BootId, HISTORY_MAX, HistoryEntry, Membership, StoredRecord};
-use crate::volume::VolumeAtEpoch;
+use crate::volume::{LogicalVolume, VolumeAtEpoch};
 
 impl Pool {
     /// Durably marks a volume as a replica, and allocates its record pages. Does nothing if it already is a
@@ -173,8 +174,19 @@ impl Pool {
         if inner.disks.borrow().iter().flatten().any(|disk| has_lost_writes(&*disk.device)) {
             return None;
         }
-        let random = || BootId(NonZeroU64::MIN | inner.handle.random_u64());
-        Some(*inner.state.borrow_mut().boot.get_or_insert_with(random))
+        Some(self.first_boot_id())
+    }
+
+    /// Same as [`Self::boot_id`] for one volume, which a member without its data does not concern.
+    #[must_use]
+    pub fn boot_id_of(&self, volume: &LogicalVolume) -> Option<BootId> {
+        keeps_writes(volume).then(|| self.first_boot_id())
+    }
+
+    /// Boot id that the pool has had since its import, whether it still holds or not.
+    pub(super) fn first_boot_id(&self) -> BootId {
+        let random = || BootId(NonZeroU64::MIN | self.inner.handle.random_u64());
+        *self.inner.state.borrow_mut().boot.get_or_insert_with(random)
     }
 
     /// Erases an invalidated boot id from the record of a replica: the next process will not know of the
@@ -194,6 +206,13 @@ impl Pool {
         }
         self.inner.write_record(&pages, StoredRecord { boot: None, ..stored }, false).await
     }
+}
+
+/// Returns whether neither the lead, nor a disk with data of a volume, nor a suspension has lost its writes.
+pub(super) fn keeps_writes(volume: &LogicalVolume) -> bool {
+    let shared = volume.shared();
+    let mut disks = shared.disks().chain([0]).filter_map(|disk| shared.pool.device(disk));
+    !shared.is_rolled_back.load(Ordering::Acquire) && !disks.any(|disk| has_lost_writes(&*disk))
 }
 
 pub(super) fn has_lost_writes(disk: &dyn BlockDevice) -> bool {

@@ -15,7 +15,7 @@ use crate::error::VolumeError;
 use crate::extent_map::ExtentMap;
 use crate::id::{Epoch, Generation, VolumeId};
 use crate::layout::{
-    NAME_BYTES_MAX, NQN_BYTES_MAX, ReplicaRecord, VolumeFlags, VolumeIdentity, VolumeRecord,
+    DamageReason, NAME_BYTES_MAX, NQN_BYTES_MAX, ReplicaRecord, VolumeFlags, VolumeIdentity, VolumeRecord,
 };
 use crate::volume::LogicalVolume;
 
@@ -142,7 +142,8 @@ impl Inner {
         if !planted!("lvol-snapshot-without-grace") {
             self.quiesce(origin).await;
         }
-        let shared = self.share_map(origin, id);
+        let flushed = self.flush_members_of(origin).await;
+        let shared = self.share_map(origin, id, flushed);
         drop(covered);
         self.retry_waiting(origin);
         shared?;
@@ -151,6 +152,17 @@ impl Inner {
         }
         mark!("lvol-snapshot-taken");
         self.activate(id)
+    }
+
+    /// Flushes the members with data of a frozen volume. A suspension could otherwise leave a snapshot without
+    /// some of its data.
+    async fn flush_members_of(&self, origin: VolumeId) -> Result<(), VolumeError> {
+        let disks = self.state.borrow_mut().ready_mut(origin).map_or(0, |data| data.disks & !1);
+        self.flush_chosen(disks).await.map_err(|failed| failed.fault)?;
+        match disks & self.shared.suspended() {
+            0 => Ok(()),
+            suspended => Err(DamageReason::DiskMissing(suspended.trailing_zeros()).into()),
+        }
     }
 
     /// Pauses writes to the origin, and registers the snapshot.
@@ -190,7 +202,12 @@ impl Inner {
     }
 
     /// Shares the map after all requests have ended, and lets writes go on.
-    fn share_map(&self, origin: VolumeId, id: VolumeId) -> Result<(), VolumeError> {
+    fn share_map(
+        &self,
+        origin: VolumeId,
+        id: VolumeId,
+        flushed: Result<(), VolumeError>,
+    ) -> Result<(), VolumeError> {
         let state = &mut *self.state.borrow_mut();
         let sequence = state.checkpoints.last() + 1;
         let Some(Volume::Preparing(mut snapshot)) = state.volumes.remove(&id) else {
@@ -200,6 +217,10 @@ impl Inner {
             return Err(VolumeError::NotFound(origin));
         };
         data.frozen -= 1;
+        if flushed.is_err() {
+            state.count_reservations(snapshot.record.family);
+            return flushed;
+        }
         data.note_own_leaves(&mut state.compaction);
         snapshot.map = data.map.share();
         snapshot.disks = data.disks;

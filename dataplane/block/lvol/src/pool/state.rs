@@ -3,6 +3,7 @@
 mod checkpoints;
 mod grants;
 mod journal;
+mod members;
 mod reservations;
 mod space;
 
@@ -12,6 +13,7 @@ use std::rc::Rc;
 pub(super) use checkpoints::Checkpoints;
 pub(super) use grants::{Grants, OpenGrant};
 pub(super) use journal::{Journal, Position, Until};
+pub(super) use members::{Leaving, Members, Unflushed};
 pub(super) use reservations::Reservations;
 pub(super) use space::{EXTENT, Space};
 
@@ -31,6 +33,7 @@ pub(super) struct State {
     pub(super) checkpoints: Checkpoints,
     pub(super) grants: Grants,
     pub(super) space: Space,
+    pub(super) members: Members,
     pub(super) pages: Rc<PageAllocator>,
     pub(super) chunk_bytes: u64,
     pub(super) reservations: Reservations,

@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn a_shared_chunk_is_inherited_and_never_gets_a_third_source() {
         let mut space = Space::default();
-        space.add_disk();
+        space.add_disk(0);
         space.grow_disk(0, 4);
         let home = space.allocate_one(0).unwrap();
         let mut chunks = Chunks::whole(home);

@@ -276,6 +276,24 @@ fn the_first_pool_of_version_1_is_still_read() {
 }
 
 #[test]
+fn a_pool_with_a_vacant_index_is_still_read() {
+    let image = golden("v1-vacant.pages", |handle, pool| async move {
+        for number in [1, 2] {
+            let device = pool.create_volume(thin(number, MIB)).await.unwrap();
+            Bytes::open(&handle, &*device).write(0, &[number; PAGE]).await.unwrap();
+        }
+        crate::leaving::remove(&pool, 1).await.unwrap();
+    });
+    run(5, |handle| async move {
+        let disks = disks_of(&handle, &image, DISKS).await;
+        let pool = Pool::import(&handle, CLUSTER, named_all(&disks[..1])).await.unwrap();
+        assert!(pool.disks()[1].record.is_vacant() && !pool.disks()[1].is_missing());
+        let Some(VolumeStatus::Ready(_, device)) = pool.volume(volume_id(2)) else { panic!("it was moved") };
+        assert_eq!(Bytes::open(&handle, &*device).read(0, PAGE).await.unwrap(), [2; PAGE]);
+    });
+}
+
+#[test]
 fn the_trash_of_a_pool_is_still_read() {
     let image = golden("v1-trash.pages", deleted);
     run(5, |handle| async move {

@@ -44,7 +44,7 @@ pub(super) struct View {
 pub(super) struct Summary {
     pub(super) cluster: ClusterId,
     pub(super) id: PoolId,
-    boot: Option<BootId>,
+    pub(super) boot: BootId,
     pub(super) layout: DiskLayout,
     pub(super) logs_checksums: bool,
     pub(super) last_checkpoint: u64,
@@ -130,7 +130,7 @@ impl View {
 
     /// Boot id. The disks themselves are asked whether it still holds.
     pub(super) fn boot_id(&self) -> Option<BootId> {
-        self.summary.boot.filter(|_| !self.shared.devices().iter().any(|disk| has_lost_writes(&**disk)))
+        Some(self.summary.boot).filter(|_| !self.shared.devices().iter().any(|disk| has_lost_writes(&**disk)))
     }
 
     pub(super) fn statuses(&self) -> Vec<(VolumeId, VolumeStatus)> {
@@ -221,7 +221,7 @@ impl Summary {
         Self {
             cluster: pool.cluster(),
             id: pool.id(),
-            boot: pool.boot_id(),
+            boot: pool.first_boot_id(),
             layout: pool.layout(),
             logs_checksums: pool.logs_checksums(),
             last_checkpoint: pool.last_checkpoint(),

@@ -116,12 +116,16 @@ impl Batch<'_> {
         let needed =
             if plan.destination == Destination::NewExtent { EXTENT } else { plan.moves.len() as u64 };
         let is_refused = match plan.destination {
+            _ if plan.touches(self.pool.dead_disks(state)) => true,
             Destination::Given => false,
             Destination::NewExtent if self.pool.awaiting_extents.get() > 0 => true,
             _ => state.space_waiters.any() || state.unreserved() < needed,
         };
         let source = || plan.moves.first().map_or(0, |moved| moved.from.disk());
-        let stripe = state.stripe_or(self.site.family, plan.extent, source);
+        let stripe = match plan.destination {
+            Destination::Elsewhere => state.stripe_for(self.site.family, plan.extent),
+            _ => state.stripe_or(self.site.family, plan.extent, source),
+        };
         let sets = if is_refused { None } else { plan.allocate(&mut state.space, stripe) };
         sets.map(|sets| self.allocated.borrow_mut().insert(plan.extent, sets)).is_some()
     }
@@ -322,7 +326,9 @@ impl Batch<'_> {
 
     /// Checks that the maps can switch now, and leaves the destinations to them.
     fn begin_switch(&self, state: &mut State) -> Result<(), IoError> {
-        if !self.is_current(state) || !self.make_room(state, &self.plans) {
+        // The flush of the copies has left out a disk that was suspended meanwhile.
+        let is_unflushed = self.plans.iter().any(|plan| plan.touches(self.pool.shared.suspended()));
+        if is_unflushed || !self.is_current(state) || !self.make_room(state, &self.plans) {
             return Err(IoError::Aborted);
         }
         self.plans.iter().for_each(|plan| drop(self.allocated.borrow_mut().remove(&plan.extent)));

@@ -10,6 +10,7 @@ use super::planner::Versions;
 use crate::extent_map::leaf_index;
 use crate::id::VolumeId;
 use crate::layout::{Leaf, UNIT_BYTES};
+use crate::pool::checksum_table::table_id;
 use crate::pool::{State, Volume};
 use crate::ranges::aligned_parts;
 
@@ -68,7 +69,13 @@ impl Family {
         let plans = extents.filter_map(|extent| {
             let versions = leaves.iter().map(|(leaf, holders, _)| (leaf.get(leaf_index(extent)), *holders));
             let leaves = &versions.collect::<Vec<_>>();
-            Versions { leaves, has_checksums, all_units }.plan(extent, &state.space)
+            let versions = Versions { leaves, has_checksums, all_units };
+            match state.members.leaving_mask() {
+                0 => versions.plan(extent, &state.space),
+                // The table is written in place without grants, so it never moves.
+                _ if self.ids().any(|id| id == table_id()) => None,
+                leaving => versions.leave(extent, leaving),
+            }
         });
         plans.collect()
     }

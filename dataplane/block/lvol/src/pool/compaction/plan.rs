@@ -1,7 +1,7 @@
 //! Plan of a compaction: the moves for one extent of a family's volumes. Does no I/O.
 
 use crate::id::VolumeId;
-use crate::layout::{Chunk, ChunkAddress, ChunkSet, Chunks, ExtentAddress};
+use crate::layout::{CHUNKS, Chunk, ChunkAddress, ChunkSet, Chunks, ExtentAddress};
 use crate::pool::state::Space;
 
 /// Holders of a chunk of a disk. No move makes a chunk shared that is writable in place, so the next write
@@ -65,6 +65,8 @@ pub(super) enum Destination {
     NewExtent,
     /// Loose chunks of the fullest extents.
     Loose,
+    /// Any free space: a free extent for the most of an extent, and otherwise as for small writes.
+    Elsewhere,
 }
 
 /// Plan for one extent of a family's volumes.
@@ -87,6 +89,14 @@ impl Plan {
                 vec![Some(ChunkSet { extent, chunks }).filter(|set| space.claim_loose(*set))?]
             }
             Destination::NewExtent => vec![space.allocate_in_new(chunks, stripe)?],
+            Destination::Elsewhere => {
+                let is_extent =
+                    self.moves.len() == chunks.count_ones() as usize && self.moves.len() > CHUNKS / 2;
+                match is_extent.then(|| space.allocate_in_new(chunks, stripe)).flatten() {
+                    Some(set) => vec![set],
+                    None => self.moves.iter().map_while(|_| space.allocate_packed(1, stripe)).collect(),
+                }
+            }
             Destination::Loose => self
                 .moves
                 .iter()
@@ -97,6 +107,11 @@ impl Plan {
         self.moves.truncate(destinations.len());
         self.moves.iter_mut().zip(destinations).for_each(|(moved, to)| moved.to = to);
         (!self.moves.is_empty()).then_some(sets)
+    }
+
+    /// Returns whether a move reads or writes a disk with these bits.
+    pub(super) fn touches(&self, disks: u64) -> bool {
+        self.moves.iter().any(|moved| disks & (1 << moved.from.disk() | 1 << moved.to.disk()) != 0)
     }
 
     /// Returns the chunks of a leaf after the moves, if any of them moves.

@@ -5,6 +5,8 @@
 //! 1. **Merge** a base that no volume in service has as its source with the chunks that inherit from it.
 //! 2. **Evacuate** its chunks from the sparse extents that are being drained.
 //! 3. **Gather** its chunks in one extent of a disk, if all volumes in service have the same ones.
+//!
+//! While a disk is being emptied, the only plan is to **leave** it.
 
 use std::collections::BTreeMap;
 
@@ -43,6 +45,12 @@ impl Versions<'_> {
             false => (moves, Destination::Given),
         };
         Some(Plan { extent, moves, freed, destination })
+    }
+
+    /// Returns the plan that moves all chunks off the disks with these bits, unless they have none.
+    pub(super) fn leave(&self, extent: u64, disks: u64) -> Option<Plan> {
+        let moves = self.relocations(|set| disks & 1 << set.extent.disk() != 0)?;
+        Some(Plan { extent, moves, freed: 0, destination: Destination::Elsewhere })
     }
 
     /// Versions of a chunk with their holders, by source. A source has the same state in all leaves.
@@ -138,18 +146,22 @@ impl Versions<'_> {
     }
 
     fn evacuate(&self, space: &Space) -> Option<(Vec<Move>, Destination)> {
-        let is_draining = |set: ChunkSet| space.loose().is_draining(set.extent);
+        Some((self.relocations(|set| space.loose().is_draining(set.extent))?, Destination::Loose))
+    }
+
+    /// Returns the moves of all sources and bases in the chosen extents of disks, unless there is none.
+    fn relocations(&self, is_chosen: impl Fn(ChunkSet) -> bool) -> Option<Vec<Move>> {
         let mut sources = Vec::new();
-        for (chunks, _) in self.leaves.iter().filter(|(chunks, _)| chunks.named().any(is_draining)) {
+        for (chunks, _) in self.leaves.iter().filter(|(chunks, _)| chunks.named().any(&is_chosen)) {
             let all = (0..CHUNKS)
                 .flat_map(|at| [chunks.0[at].source(), chunks.0[at].base()].map(|of| Some((at, of?))));
-            sources.extend(all.flatten().filter(|(_, source)| is_draining((*source).into())));
+            sources.extend(all.flatten().filter(|(_, source)| is_chosen((*source).into())));
         }
         sources.sort_unstable();
         sources.dedup();
         let moves: Vec<_> =
             sources.into_iter().filter_map(|(chunk, source)| self.relocation(chunk, source)).collect();
-        (!moves.is_empty()).then_some((moves, Destination::Loose))
+        (!moves.is_empty()).then_some(moves)
     }
 
     /// Returns the move of all needed units of a source or base. It has no destination yet.

@@ -8,7 +8,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use crate::id::{ClusterId, DiskId, Epoch, Generation, PoolId, PurgeOrder, Revision, VolumeId};
-use crate::layout::{DiskLayout, StoredRecord};
+use crate::layout::{DiskLayout, DiskRecord, StoredRecord};
 use crate::pool::VolumeData;
 
 /// Metadata of a pool, and what is wrong with it.
@@ -73,6 +73,14 @@ pub struct InspectedDisk {
     /// Import count at the last import with this disk. 0: unknown, and on the lead.
     #[serde(rename = "opening")]
     pub last_import: u32,
+}
+
+impl InspectedDisk {
+    /// True if the disk of this index was removed.
+    #[must_use]
+    pub fn is_vacant(&self) -> bool {
+        self.id == DiskRecord::VACANT.id
+    }
 }
 
 /// Volume of an inspected pool.

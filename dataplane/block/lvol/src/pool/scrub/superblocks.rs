@@ -66,7 +66,8 @@ impl ScrubRun {
         let count = self.pool()?.records.borrow().len();
         for index in 1..count {
             let pool = self.pool()?;
-            let Some(disk) = pool.disk(index) else { continue };
+            let is_dead = pool.dead_disks(&pool.state.borrow()) & 1 << index != 0;
+            let Some(disk) = pool.disk(index).filter(|_| !is_dead) else { continue };
             // Only growth writes them. If the pool is growing, the next scrub checks them.
             let Ok(lock) = GrowthLock::begin(&pool) else { continue };
             let known = pool.member_superblock(index);

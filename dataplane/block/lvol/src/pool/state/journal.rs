@@ -149,6 +149,13 @@ impl Journal {
         self.durable = self.durable.max(change);
     }
 
+    /// Begins the current journal again, for a checkpoint that is captured anew with all of its groups. No
+    /// group may be written until that is durable, because the last durable checkpoint still needs the old ones.
+    pub(crate) fn restart(&mut self) {
+        self.position = Position { used: 0, first: self.position.sequence, ..self.position };
+        self.unflushed_disks = 0;
+    }
+
     /// Lets later groups follow a checkpoint, in the other journal. A checkpoint that ran out of metadata
     /// space is captured again under the same number, and keeps the groups that already follow it.
     pub(crate) fn follow(&mut self, checkpoint: u64) {

@@ -27,6 +27,8 @@ const LOOSE_SHARE: u64 = 4;
 pub(crate) struct Space {
     allocator: ExtentAllocator,
     loose: LooseChunks,
+    /// Loose chunks of the disks that are missing or closed.
+    closed: LooseChunks,
     /// Extent that small writes are filling, for each home disk. A striped pool has one.
     packed: BTreeMap<u64, ExtentAddress>,
     refcounts: Refcounts,
@@ -112,9 +114,34 @@ impl Space {
         ones(set.chunks).all(|chunk| [0, owner].contains(&known[chunk]))
     }
 
-    /// Adds a disk without extents.
-    pub(crate) fn add_disk(&mut self) {
-        self.allocator.add_disk(0, true);
+    /// Adds a disk without extents, at the next index or a vacant one.
+    pub(crate) fn add_disk(&mut self, index: usize) {
+        if index == self.allocator.extents().len() {
+            self.allocator.add_disk(0, true);
+        }
+        self.set_open(index, true);
+    }
+
+    /// Opens or closes a disk. A closed one gives out no space, and its space is not counted.
+    pub(crate) fn set_open(&mut self, disk: usize, is_open: bool) {
+        if self.allocator.set_present(disk, is_open) == is_open {
+            return;
+        }
+        let (from, to) =
+            if is_open { (&mut self.closed, &mut self.loose) } else { (&mut self.loose, &mut self.closed) };
+        for set in from.on(disk).collect::<Vec<_>>() {
+            assert!(from.claim(set) && !to.add(set), "loose chunks are a part of their extent");
+        }
+    }
+
+    /// Number of the allocated chunks of a closed disk.
+    pub(crate) fn allocated_on(&self, disk: usize) -> u64 {
+        self.allocator.allocated_on(disk) * EXTENT - self.closed.on(disk).map(ChunkSet::count).sum::<u64>()
+    }
+
+    /// Leaves an empty disk without extents.
+    pub(crate) fn remove_disk(&mut self, disk: usize) {
+        self.allocator.remove_disk(disk);
     }
 
     /// Sets the number of extents of a disk that is new or has grown.
@@ -144,10 +171,11 @@ impl Space {
     }
 
     fn find_loose(&mut self) {
-        for extent in self.refcounts.extents().filter(|extent| self.allocator.is_present(*extent)) {
+        for extent in self.refcounts.extents() {
             let chunks = !self.refcounts.live(extent);
+            let list = if self.allocator.is_present(extent) { &mut self.loose } else { &mut self.closed };
             if chunks != 0 {
-                self.loose.add(ChunkSet { extent, chunks });
+                list.add(ChunkSet { extent, chunks });
             }
         }
     }
@@ -225,9 +253,8 @@ impl Space {
         for set in sets {
             debug_assert_eq!(self.refcounts.live(set.extent) & set.chunks, 0, "no map names a free chunk");
             self.owners.iter_mut().for_each(|owners| owners.update(*set, |_| 0));
-            // The allocator keeps the extents of a missing disk apart, and their chunks wait for an import.
-            let counts = set.chunks == u16::MAX || self.allocator.is_present(set.extent);
-            if counts && self.loose.add(*set) {
+            let list = if self.allocator.is_present(set.extent) { &mut self.loose } else { &mut self.closed };
+            if list.add(*set) {
                 emptied.push(set.extent);
             }
         }
@@ -271,6 +298,11 @@ impl Space {
         } else if !freed.is_empty() {
             self.deferred.push(freed, periods.start(), change);
         }
+    }
+
+    /// Ends the wait of a chunk that a map names again, if it is deferred.
+    pub(crate) fn undefer(&mut self, chunk: ChunkAddress) {
+        self.deferred.withdraw(chunk.into());
     }
 
     /// Notes that all map changes up to this one are durable.
@@ -322,7 +354,7 @@ mod tests {
     /// Returns a space of four extents, and one chunk of it that has references.
     fn with_references(count: usize) -> (Space, Chunks) {
         let (mut space, mut chunks) = (Space::default(), Chunks::UNMAPPED);
-        space.add_disk();
+        space.add_disk(0);
         space.grow_disk(0, 4);
         chunks.set(0, ExtentAddress::new(0, 0));
         (0..count).for_each(|_| space.replace(NONE, &chunks, false));

@@ -1,0 +1,368 @@
+//! Members that fail or leave: only the volumes with data on them notice, at every point of a power failure.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_bdev::{BlockDevice, BlockSize, IoError};
+use basalt_clock::SeededRandom;
+use basalt_device_mem::{
+    Crashes, DelayDevice, Delays, Fault, Faults, FaultyDevice, ImageDevice, OperationKind, Recording,
+    RecordingDevice,
+};
+use basalt_lvol::id::{Epoch, Generation, PurgeOrder};
+use basalt_lvol::layout::DamageReason;
+use basalt_lvol::{
+    DiskContent, NewVolume, Pool, PoolHealth, ReadOnlyReason, Removal, RemoveError, VolumeStatus, examine,
+    inspect,
+};
+use basalt_reactor::Handle;
+use futures::future::{join, join3};
+
+use crate::support::{
+    Bytes, CLUSTER, MIB, create_of, in_life, named, named_all, new_disk, ram, run, snapshot, thin, volume,
+    volume_id,
+};
+
+/// Time of any write or flush.
+const STEP: Duration = Duration::from_millis(1);
+const PAGE: u64 = 4096;
+const EXTENT: u64 = 256 << 10;
+
+type Disks = Vec<Arc<dyn BlockDevice>>;
+
+/// Pool of a lead and a member with write caches. Volume 1 lies on the lead and volume 2 on the member, and
+/// the first page of each holds its number.
+struct Rig {
+    handle: Handle,
+    pool: Pool,
+    images: [Arc<ImageDevice>; 2],
+    recordings: [Arc<Recording>; 2],
+    member: Arc<Faults>,
+    one: Bytes,
+    two: Bytes,
+}
+
+/// Content of a disk that counts as blank, with old data where extents will be.
+fn used_disk(index: usize) -> Vec<u8> {
+    [vec![0; [5 << 20, 1 << 20][index]], vec![0xaa; 2 << 20], vec![0; 1 << 20]].concat()
+}
+
+fn page(byte: u8) -> Vec<u8> {
+    vec![byte; 4096]
+}
+
+fn with_rig(checksums: bool, test: impl AsyncFnOnce(&Rig) + 'static) {
+    run(1, async move |handle| {
+        let images = [0, 1].map(|index| in_life(used_disk(index), 1));
+        let faulty = images.each_ref().map(|image| Arc::new(FaultyDevice::new(Arc::clone(image) as _)));
+        let delays = Delays { read: Duration::ZERO, write: STEP, flush: STEP };
+        let slow = |disk| Arc::new(DelayDevice::new(Arc::<FaultyDevice>::clone(disk), delays));
+        let disks = faulty.each_ref().map(|disk| Arc::new(RecordingDevice::new(slow(disk))));
+        let recordings = disks.each_ref().map(|disk| Arc::clone(disk.recording()));
+        let pool = create_of(&handle, disks.map(|disk| new_disk("disk", disk)).into(), EXTENT).await.unwrap();
+        for number in [1, 2] {
+            let device = pool.create_volume(NewVolume { checksums, ..thin(number, 8 * MIB) }).await.unwrap();
+            Bytes::open(&handle, &*device).write_durably(0, &page(number)).await.unwrap();
+            assert_eq!(pool.needs_disk(volume_id(number), 1), number == 2);
+        }
+        let [one, two] = [1, 2].map(|number| open(&handle, &pool, number));
+        test(&Rig { handle, pool, images, recordings, member: Arc::clone(faulty[1].faults()), one, two })
+            .await;
+    });
+}
+
+fn open(handle: &Handle, pool: &Pool, number: u8) -> Bytes {
+    let Some(VolumeStatus::Ready(_, device)) = pool.volume(volume_id(number)) else {
+        panic!(
+            "volume {number} is {:?} in a pool that is {:?}",
+            pool.volume(volume_id(number)),
+            pool.health()
+        )
+    };
+    Bytes::open(handle, &*device)
+}
+
+/// Returns the byte that fills a page of a volume.
+async fn byte_at(handle: &Handle, pool: &Pool, number: u8, offset: u64) -> u8 {
+    let found = open(handle, pool, number).read(offset, 4096).await.unwrap();
+    assert!(found == page(found[0]), "volume {number} has mixed bytes at {offset}");
+    found[0]
+}
+
+async fn import(handle: &Handle, disks: &[Arc<dyn BlockDevice>]) -> Pool {
+    Pool::import(handle, CLUSTER, named_all(disks)).await.unwrap()
+}
+
+pub(crate) async fn remove(pool: &Pool, disk: usize) -> Result<(), RemoveError> {
+    while let Removal::Emptying { .. } = pool.remove_disk(disk).await? {}
+    Ok(())
+}
+
+impl Rig {
+    /// Copies of the disks as the end of the process would leave them now.
+    fn after_restart(&self) -> Disks {
+        self.images.iter().map(|image| in_life(image.to_vec(), 1) as _).collect()
+    }
+
+    /// Runs `work`, and checks a state that a power failure may leave at each step of the disks. `check` is told
+    /// whether the work had ended.
+    async fn crashing(&self, work: impl Future<Output = ()>, check: impl AsyncFn(Disks, bool)) {
+        let (points, recordings) = (Rc::new(RefCell::new(Vec::new())), self.recordings.clone());
+        let (handle, noted) = (self.handle.clone(), Rc::downgrade(&points));
+        drop(self.handle.spawn(async move {
+            while let Some(()) = noted.upgrade().map(|noted| {
+                noted.borrow_mut().push(recordings.each_ref().map(|recording| recording.len()));
+            }) {
+                handle.sleep(STEP / 2).await;
+            }
+        }));
+        work.await;
+        let mut points = Rc::into_inner(points).unwrap().into_inner();
+        let end = self.recordings.each_ref().map(|recording| recording.len());
+        points.push(end);
+        points.dedup();
+        assert!(points.len() > 4, "{points:?}");
+        let mut crashes =
+            [0, 1].map(|at| Crashes::new(&self.recordings[at], used_disk(at), BlockSize::B512, true));
+        let mut random = SeededRandom::new(1);
+        for point in points {
+            let states = crashes.iter_mut().zip(point).map(|(crashes, point)| {
+                crashes.advance(point);
+                Arc::new(crashes.state(&mut random).device.with_cache_lifetime(2)) as _
+            });
+            check(states.collect(), point == end).await;
+        }
+    }
+}
+
+#[test]
+fn volumes_without_data_on_a_dead_member_notice_nothing() {
+    for (error, checksums) in [(IoError::Medium, true), (IoError::DeviceGone, false)] {
+        with_rig(checksums, async move |rig| {
+            let Rig { handle, pool, one, two, .. } = rig;
+            pool.snapshot(volume_id(2), snapshot(3)).await.unwrap();
+            // Both are acknowledged, and only in the member's cache.
+            two.write(0, &page(4)).await.unwrap();
+            two.write(EXTENT, &page(4)).await.unwrap();
+            pool.delete_volume(volume_id(3), Generation(10)).await.unwrap();
+            two.write(2 * EXTENT, &page(5)).await.unwrap();
+            two.write(2 * EXTENT + 8 * PAGE, &page(5)).await.unwrap();
+            rig.member.inject(Fault::always(OperationKind::Any, error));
+            let work = async {
+                let began = handle.now();
+                one.write(EXTENT, &page(6)).await.unwrap();
+                one.flush().await.unwrap();
+                assert!(handle.now().since(began) < 20 * STEP);
+                pool.snapshot(volume_id(1), snapshot(4)).await.unwrap();
+                let new = pool.create_volume(thin(5, MIB)).await.unwrap();
+                Bytes::open(handle, &*new).write_durably(0, &page(7)).await.unwrap();
+            };
+            rig.crashing(work, async |disks, has_ended| {
+                let pool = import(handle, &disks).await;
+                assert_eq!(byte_at(handle, &pool, 2, 0).await, 4);
+                for offset in [2 * EXTENT, 2 * EXTENT + 8 * PAGE] {
+                    assert_eq!(byte_at(handle, &pool, 2, offset).await, 0, "a map names unflushed data");
+                }
+                assert!(!has_ended || byte_at(handle, &pool, 1, EXTENT).await == 6);
+            })
+            .await;
+            assert!(pool.disks()[1].is_suspended && matches!(pool.health(), PoolHealth::Online));
+            assert_eq!(two.read(2 * EXTENT, 4096).await, Err(IoError::DeviceGone), "it would read zeroes");
+            assert!(two.flush().await.is_err() && pool.snapshot(volume_id(2), snapshot(6)).await.is_err());
+            let has_boot_id = |number| match pool.volume(volume_id(number)) {
+                Some(VolumeStatus::Ready(_, device)) => pool.boot_id_of(&device).is_some(),
+                other => panic!("{other:?}"),
+            };
+            assert_eq!([1, 2].map(has_boot_id), [true, false]);
+
+            one.write(2 * EXTENT, &page(8)).await.unwrap();
+            let pool = import(handle, &rig.after_restart()[..1]).await;
+            assert!(matches!(pool.health(), PoolHealth::Online));
+            assert_eq!(
+                (byte_at(handle, &pool, 1, 2 * EXTENT).await, byte_at(handle, &pool, 5, 0).await),
+                (8, 7)
+            );
+        });
+    }
+}
+
+#[test]
+fn a_write_that_waits_for_a_failed_flush_fails_and_gets_its_old_chunk_back() {
+    with_rig(false, async |rig| {
+        let Rig { handle, pool, one, two, .. } = rig;
+        two.write_durably(0, &[2; 16 << 10]).await.unwrap();
+        pool.snapshot(volume_id(2), snapshot(3)).await.unwrap();
+        one.write(EXTENT, &page(1)).await.unwrap();
+        rig.member.inject(Fault::always(OperationKind::Flush, IoError::Medium));
+        // The write drops the volume's reference to the old chunk, and the deletion drops the last one.
+        let deletion = async {
+            handle.sleep(STEP).await;
+            pool.delete_volume(volume_id(3), Generation(10)).await
+        };
+        let (failed, flushed, deleted) =
+            join3(two.write_durably(0, &[9; 16 << 10]), one.flush(), deletion).await;
+        assert_eq!((failed, flushed, deleted.is_ok()), (Err(IoError::Medium), Ok(()), true));
+        assert_eq!(two.read(0, 16 << 10).await.unwrap(), [2; 16 << 10]);
+        two.write(4 * EXTENT, &page(9)).await.unwrap();
+        assert_eq!(two.flush().await, Err(IoError::Medium), "the pool's flush leaves the member out");
+        let pool = import(handle, &rig.after_restart()).await;
+        assert_eq!(byte_at(handle, &pool, 2, 0).await, 2);
+    });
+}
+
+#[test]
+fn acknowledged_writes_are_kept_while_their_disk_can_be_read() {
+    with_rig(false, async |rig| {
+        rig.two.write(EXTENT, &page(4)).await.unwrap();
+        rig.member.inject(Fault::always(OperationKind::Flush, IoError::Medium));
+        assert_eq!(rig.two.flush().await, Err(IoError::Medium));
+        assert!(matches!(rig.pool.resume().await, Err(ReadOnlyReason::MetadataWriteFailed(_))));
+        let pool = import(&rig.handle, &rig.after_restart()).await;
+        assert_eq!(byte_at(&rig.handle, &pool, 2, EXTENT).await, 4);
+    });
+}
+
+#[test]
+fn a_member_is_emptied_under_writes_and_leaves_at_one_checkpoint() {
+    with_rig(true, async |rig| {
+        let Rig { handle, pool, two, .. } = rig;
+        two.write_durably(EXTENT, &vec![3; 256 << 10]).await.unwrap();
+        pool.snapshot(volume_id(2), snapshot(3)).await.unwrap();
+        two.write_durably(EXTENT + PAGE, &page(4)).await.unwrap();
+        pool.snapshot(volume_id(2), snapshot(4)).await.unwrap();
+        two.write_durably(EXTENT + PAGE, &page(5)).await.unwrap();
+        two.write_durably(2 * EXTENT, &page(5)).await.unwrap();
+        pool.trash_volume(volume_id(4), Generation(11), PurgeOrder(1)).await.unwrap();
+        let (old_member, used) = (rig.after_restart().remove(1), pool.usage().used);
+        let writes = async {
+            for byte in 6..10 {
+                two.write_durably(2 * EXTENT, &[byte; 512]).await.unwrap();
+            }
+        };
+        let work = async { join(remove(pool, 1), writes).await.0.unwrap() };
+        rig.crashing(work, async |mut disks, has_ended| {
+            if !matches!(examine(handle, &named("member", &disks[1])).await, Ok(DiskContent::Pool(_))) {
+                disks.pop();
+            }
+            let pool = import(handle, &disks).await;
+            pool.restore_volume(volume_id(4), Generation(12), Epoch::default()).await.unwrap();
+            for (number, offset, byte) in [(1, 0, 1), (2, 0, 2), (2, EXTENT, 3), (2, EXTENT + PAGE, 5)]
+                .into_iter()
+                .chain([(3, EXTENT + PAGE, 3), (4, EXTENT + PAGE, 4)])
+            {
+                assert_eq!(byte_at(handle, &pool, number, offset).await, byte);
+            }
+            let written = open(handle, &pool, 2).read(2 * EXTENT, 512).await.unwrap()[0];
+            assert!((if has_ended { 9 } else { 5 }..10).contains(&written));
+            assert!(!has_ended || (disks.len() == 1 && pool.disks()[1].record.is_vacant()));
+        })
+        .await;
+        let moved = pool.usage().compaction.moved;
+        assert!(moved <= used && !pool.needs_disk(volume_id(2), 1), "{moved} of {used}");
+        two.write(3 * EXTENT, &page(6)).await.unwrap();
+
+        // The old disk is left out, and the blank one takes the vacant index after an import.
+        let mut disks = rig.after_restart();
+        let blank = std::mem::replace(&mut disks[1], old_member);
+        let pool = import(handle, &disks).await;
+        assert_eq!((byte_at(handle, &pool, 2, 3 * EXTENT).await, &pool.disks()[1].name), (6, &None));
+        assert!(pool.add_disk(new_disk("old", Arc::clone(&disks[1]))).await.is_err());
+        pool.add_disk(new_disk("blank", Arc::clone(&blank))).await.unwrap();
+        pool.create_volume(NewVolume { checksums: true, ..volume(5, 2 * MIB) }).await.unwrap();
+        assert!(pool.disks().len() == 2 && pool.needs_disk(volume_id(5), 1));
+        pool.export().await.unwrap();
+        disks.push(blank);
+        assert!(inspect(handle, named_all(&disks)).await.unwrap().findings.is_empty());
+    });
+}
+
+#[test]
+fn a_member_stays_while_the_others_lack_room_or_its_data_cannot_be_read() {
+    with_rig(false, async |rig| {
+        let Rig { pool, two, .. } = rig;
+        let capacity = pool.capacity();
+        assert!(matches!(remove(pool, 0).await, Err(RemoveError::NoMember)));
+        rig.member.inject(Fault::always(OperationKind::Read, IoError::Medium));
+        assert!(matches!(remove(pool, 1).await, Err(RemoveError::Stuck(id)) if id == volume_id(2)));
+        rig.member.clear();
+        pool.create_volume(volume(3, 4 * MIB)).await.unwrap();
+        assert!(matches!(remove(pool, 1).await, Err(RemoveError::NoRoom { .. })));
+        assert_eq!((pool.capacity(), two.read(0, 4096).await), (capacity, Ok(page(2))));
+        pool.delete_volume(volume_id(3), Generation(10)).await.unwrap();
+        remove(pool, 1).await.unwrap();
+        assert_eq!((pool.capacity(), two.read(0, 4096).await), (capacity / 2, Ok(page(2))));
+    });
+}
+
+#[test]
+fn a_dead_member_leaves_once_no_volume_has_data_on_it() {
+    with_rig(true, async |rig| {
+        let Rig { handle, pool, two, .. } = rig;
+        two.write(EXTENT, &page(4)).await.unwrap();
+        let disks = rig.after_restart();
+        assert!(matches!(import(handle, &disks[..1]).await.health(), PoolHealth::ReadOnly(_)));
+        let missing = Pool::import_without_missing(handle, CLUSTER, named_all(&disks[..1])).await.unwrap();
+        let isolated = missing.volume(volume_id(2));
+        assert!(matches!(isolated, Some(VolumeStatus::Isolated(_, DamageReason::DiskMissing(1)))));
+        rig.member.inject(Fault::always(OperationKind::Any, IoError::Medium));
+        pool.avoid_disks(0b10);
+        for pool in [pool, &missing] {
+            pool.add_disk(new_disk("new", in_life(used_disk(1), 1))).await.unwrap();
+            assert!(matches!(remove(pool, 1).await, Err(RemoveError::Needed { .. })));
+            pool.delete_volume(volume_id(2), Generation(10)).await.unwrap();
+            remove(pool, 1).await.unwrap();
+            assert!(pool.disks()[1].record.is_vacant() && pool.disks()[2].name.is_some());
+            pool.create_volume(NewVolume { checksums: true, ..volume(2, 4 * MIB) }).await.unwrap();
+            assert_eq!((byte_at(handle, pool, 1, 0).await, byte_at(handle, pool, 2, 0).await), (1, 0));
+        }
+    });
+}
+
+#[test]
+fn pages_on_a_member_that_dies_or_leaves_are_written_anew() {
+    for dies in [true, false] {
+        run(3, async move |handle| {
+            // The lead has room for 576 pages of maps. Further ones go to the member.
+            let member = FaultyDevice::new(ram(260 * MIB));
+            let faults = Arc::clone(member.faults());
+            let (lead, offsets) = (ram(64 * MIB), (0..600).map(|leaf| leaf * 256 * (64 << 10)));
+            let pool = create_of(&handle, vec![new_disk("lead", Arc::clone(&lead))], 64 << 10).await.unwrap();
+            let bytes = Bytes::open(&handle, &*pool.create_volume(thin(1, 64 << 30)).await.unwrap());
+            bytes.write(0, &page(7)).await.unwrap();
+            pool.add_disk(new_disk("member", Arc::new(member))).await.unwrap();
+            for offset in offsets.clone() {
+                bytes.write(offset, &page(7)).await.unwrap();
+            }
+            pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+            assert!(matches!(import(&handle, &[Arc::clone(&lead)]).await.health(), PoolHealth::ReadOnly(_)));
+            if dies {
+                faults.inject(Fault::always(OperationKind::Any, IoError::Medium));
+                bytes.write(599 * 256 * (64 << 10), &page(7)).await.unwrap();
+                pool.avoid_disks(0b10);
+                pool.outdate_copies().await.unwrap();
+            } else {
+                remove(&pool, 1).await.unwrap();
+            }
+            drop((bytes, pool));
+            let pool = import(&handle, &[lead]).await;
+            assert!(matches!(pool.health(), PoolHealth::Online));
+            for offset in offsets.step_by(7) {
+                assert_eq!(
+                    (byte_at(&handle, &pool, 1, offset).await, byte_at(&handle, &pool, 2, offset).await),
+                    (7, 7)
+                );
+            }
+        });
+    }
+}
+
+#[cfg(basalt_planted)]
+#[test]
+fn every_planted_bug_is_found() {
+    crate::support::assert_found(&[(
+        "lvol-unflushed-change-kept",
+        volumes_without_data_on_a_dead_member_notice_nothing,
+    )]);
+}
