@@ -71,7 +71,7 @@ impl State {
             revision: Revision { incarnation: self.incarnation().0, index: node.desired.0 },
             cores: Some(node.spec.cores.clone()),
             listeners: node.spec.listeners.clone(),
-            pools: pools(node),
+            pools: pools(node, self.level),
             volumes: volumes.into(),
             tombstones: self
                 .tombstones_on(name)
@@ -248,7 +248,7 @@ pub(crate) fn addresses(node: &Node) -> [Vec<SocketAddr>; 2] {
     [tcp, node.observed.rdma_endpoints.clone()]
 }
 
-fn pools(node: &Node) -> Vec<DesiredPool> {
+fn pools(node: &Node, level: FeatureLevel) -> Vec<DesiredPool> {
     let disk = |path: &DiskPath| DesiredDisk { path: path.to_string(), overwrite_foreign_data: false };
     let pools = node.spec.pools.iter().map(|(name, spec)| DesiredPool {
         name: name.to_string(),
@@ -258,6 +258,7 @@ fn pools(node: &Node) -> Vec<DesiredPool> {
         extent_bytes: spec.allocation_unit.0,
         disks: spec.disks.iter().map(disk).collect(),
         renewal: node.renewal(name),
+        may_shrink: level >= FeatureLevel::DISK_REMOVAL && spec.cache.is_none(),
         former: Vec::new(),
         checkpoint: 0,
         cache: spec.cache.as_ref().map(crate::CacheSpec::desired),

@@ -243,7 +243,8 @@ pub enum Refusal {
     /// The pool holds volumes and uses a disk that the new specification omits.
     #[error(
         "disk {disk} of pool {pool} of node {node} is in use, and the pool holds {volumes} volumes and snapshots: name it again in \
-         spec.pools[].disks. To replace a disk that still works, drain its pool first; a disk that has moved can be given its new path once its node reports that it is \
+         spec.pools[].disks. A disk leaves alone only at feature level 21, from a pool without a cache, and if it is not the first. \
+         Otherwise drain its pool first; a disk that has moved can be given its new path once its node reports that it is \
          missing under its old path"
     )]
     DiskInService {
@@ -270,6 +271,24 @@ pub enum Refusal {
         disk: DiskPath,
         /// Number of them.
         volumes: u64,
+    },
+    /// The disks that the new specification keeps are too small for the pool's data.
+    #[error(
+        "disk {disk} cannot leave pool {pool} of node {node}: the pool holds {} MiB, and its other disks have room for {} MiB. Name another \
+         disk in its place, or move volumes to another pool first",
+        .used.0.div_ceil(1 << 20), .room.0 >> 20
+    )]
+    DisksTooSmall {
+        /// The node.
+        node: NodeName,
+        /// The pool.
+        pool: PoolName,
+        /// A disk that is omitted.
+        disk: DiskPath,
+        /// Space that holds data.
+        used: Bytes,
+        /// Space that data may take on the other disks.
+        room: Bytes,
     },
     /// Pool whose disks differ from its specification: new data on it may not be found again.
     #[error(
@@ -509,6 +528,7 @@ impl Refusal {
             | Refusal::PoolHoldsVolumes { .. }
             | Refusal::DiskInService { .. }
             | Refusal::DiskNeeded { .. }
+            | Refusal::DisksTooSmall { .. }
             | Refusal::PoolHasOtherDisks { .. }
             | Refusal::PoolNotUsable { .. }
             | Refusal::BeingDeleted { .. }

@@ -123,6 +123,9 @@ pub struct DesiredPool {
     /// Part of the node in the replacement of a disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<Renewal>,
+    /// Permission to remove the members that are no longer listed, and to add a blank disk in place of one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_shrink: bool,
     /// Added by the agent: paths of disks that were named before, and under which the pool may still be.
     /// Empty as sent by the control plane.
     #[serde(default)]
@@ -153,7 +156,8 @@ pub struct DesiredPool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Renewal {
-    /// A listed disk may replace one of the pool's. The node reports it if it is blank, and changes nothing.
+    /// A listed disk may replace one of the pool's. If it is blank, the node adds it to a pool that may
+    /// shrink and keeps its lead. Otherwise the node reports it, and changes nothing.
     Proposed,
     /// The pool of this UUID holds nothing that is needed. The node closes it, and wipes those of its disks
     /// that are listed. It refuses while the pool holds a volume without a tombstone or trash entry.

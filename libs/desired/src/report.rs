@@ -296,6 +296,8 @@ reasons! {
     DiskAwaitsRestart,
     /// Disk that a pool runs on and that is not named any more.
     DiskNotNamed,
+    /// Member that is not named any more, and leaves its pool once it holds no data.
+    DiskLeaving,
     /// Disk that is open in another process.
     DiskInUse,
     /// Disk that is named twice, or a copy of another one that is named.

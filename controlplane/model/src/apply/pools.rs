@@ -2,12 +2,15 @@
 
 use super::Applier;
 use crate::command::{FeatureLevel, Receipt};
-use crate::ids::{DiskPath, NodeName, PoolName, VolumeId};
+use crate::ids::{Bytes, DiskPath, NodeName, PoolName, VolumeId};
 use crate::nodes::{DiskObserved, Node, NodeSpec, PoolSpec, Tombstone};
 use crate::old_levels::OldRule;
 use crate::refusal::Refusal;
 use crate::trash::Trashed;
 use basalt_desired::{DiskHealth, PoolHealth};
+
+/// One in this many bytes of a pool takes no first writes (docs/internals/disk-format.md, "The trash").
+const RESERVE_SHARE: u64 = 20;
 
 impl Applier<'_> {
     /// Refuses a specification that removes a non-empty pool, or a disk that such a pool needs.
@@ -120,12 +123,12 @@ impl Applier<'_> {
     }
 }
 
-/// Checks a change to the disks of a non-empty pool. Disks cannot be replaced or removed, but the path of a
-/// disk can change.
+/// Checks a change to the disks of a non-empty pool. An open pool without a cache may lose any disk but its
+/// first, if the others have room: its node empties the disk, and gives up no data.
 ///
-/// A disk in service keeps its path. Any other entry can get a new path, because a wrong path loses nothing
-/// and can be corrected. An entry can be removed only if the node has reported that the disk does not belong
-/// to the pool.
+/// Otherwise a disk in service keeps its path. Any other entry can get a new path, because a wrong path
+/// loses nothing and can be corrected. An entry can be removed only if the node has reported that the disk
+/// does not belong to the pool.
 fn check_disks(
     level: FeatureLevel,
     node: &Node,
@@ -142,11 +145,26 @@ fn check_disks(
         let health = seen(disk).map(|disk| disk.health);
         runs && matches!(health, Some(DiskHealth::Online | DiskHealth::Suspected))
     };
+    let named_anew = asked.disks.iter().filter(|disk| !present.disks.contains(disk)).count();
+    let may_shrink = level >= FeatureLevel::DISK_REMOVAL
+        && present.cache.is_none()
+        && asked.cache.is_none()
+        && present.disks.first().is_some_and(|lead| asked.disks.contains(lead));
+    if let Some(observed) = node.pool(pool).filter(|_| may_shrink && runs) {
+        // The size of a new disk is unknown, so only the node can check the room then.
+        let emptied: Vec<_> = gone.into_iter().filter(|disk| named_anew == 0 && in_service(disk)).collect();
+        let sizes = emptied.iter().filter_map(|disk| seen(disk)).map(|disk| disk.capacity.0);
+        let rest = sizes.fold(observed.capacity.0, u64::saturating_sub);
+        let (used, room) = (observed.used, Bytes(rest - rest / RESERVE_SHARE));
+        return emptied.first().filter(|_| used > room).map_or(Ok(()), |disk| {
+            let (node, pool, disk) = (node.name.clone(), pool.clone(), (*disk).clone());
+            Err(Refusal::DisksTooSmall { node, pool, disk, used, room })
+        });
+    }
     if let Some(disk) = gone.iter().find(|disk| in_service(disk)) {
         let (node, pool, disk) = (node.name.clone(), pool.clone(), (*disk).clone());
         return Err(Refusal::DiskInService { node, pool, disk, volumes });
     }
-    let named_anew = asked.disks.iter().filter(|disk| !present.disks.contains(disk)).count();
     let stranger = |disk: &DiskObserved| {
         disk.is_not_the_pools() || (!OldRule::CopiedDisksStay.holds_at(level) && disk.may_be_a_copy())
     };

@@ -40,6 +40,7 @@ levels! {
     level 21, protocol 18 {
         RELEASE_0_4: "the guarantee that all members and daemons run 0.4.0 or later",
         CHECKSUM_LOG: "the checksum log of lone replicas",
+        DISK_REMOVAL: "the removal and replacement of one disk of a pool",
         DEFAULT_REPLICAS: "a default replica count that rises, and that drains protect",
         WRITE_CACHE: "`writeCache: Unsafe`",
         ENCRYPTED_BACKUPS: "encryption of all backups of a target with a key",

@@ -4,6 +4,7 @@
 //! emptied at a time, and none begins while many disks look bad, because a common cause is likelier then.
 
 use super::survey::Action;
+use crate::command::FeatureLevel;
 use crate::data::{Replication, VolumeState};
 use crate::ids::DiskPath;
 use crate::nodes::{DiskSign, Evacuation, EvacuationStage, Node, Placement};
@@ -41,6 +42,7 @@ struct History {
 impl History {
     fn observe(&mut self, node: &Node, pool: &Placement, now: Duration) {
         let disks = node.pool(&pool.pool).into_iter().flat_map(|seen| &seen.disks);
+        let disks = disks.filter(|(path, _)| node.concerns_pool(&pool.pool, path));
         let shown = disks.filter_map(|(path, disk)| Some((disk.sign()?, path.clone()))).max();
         let errors = shown.as_ref().filter(|(sign, _)| *sign == DiskSign::Errors);
         if let Some((_, disk)) = errors.filter(|_| !self.has_errors) {
@@ -48,7 +50,7 @@ impl History {
             self.spells.drain(..self.spells.len().saturating_sub(SPELLS.0));
         }
         self.has_errors = errors.is_some();
-        self.spells.retain(|(began, _)| now < *began + SPELLS.1);
+        self.spells.retain(|(began, disk)| now < *began + SPELLS.1 && node.concerns_pool(&pool.pool, disk));
         let repeated = self.spells.get(SPELLS.0 - 1).map(|(_, disk)| (DiskSign::Errors, disk.clone()));
         // A graver sign must last by itself.
         self.sign = shown.max(repeated).map(|(sign, disk)| {
@@ -90,9 +92,11 @@ impl DiskWatch {
             .collect();
         reported.sort_by_key(|(_, pool)| std::cmp::Reverse(sign(pool).map(|(sign, ..)| *sign)));
         let (mut actions, mut is_busy) = (Vec::new(), None);
+        let may_shrink = state.level >= FeatureLevel::DISK_REMOVAL;
         for (node, pool) in reported {
             let present = node.evacuations.get(&pool.pool);
             let record = match (present, sign(pool)) {
+                (Some(old), _) if may_shrink && !node.concerns_pool(&pool.pool, &old.disk) => None,
                 (Some(Evacuation { stage: EvacuationStage::Running, .. }), _) => continue,
                 (_, None) => None,
                 (_, Some((.., since))) if now < *since + SETTLE_TIME => continue,

@@ -856,7 +856,7 @@ fn report_disks(
 #[test]
 fn disks_that_a_pool_runs_on_are_not_exchanged_under_its_volumes() {
     use DiskHealth::{Faulted, Offline, Online};
-    let mut state = ready();
+    let mut state = ready_at(FeatureLevel::FLOOR);
     assert!(apply(&mut state, put_disks(&["/a", "/b"])).result.is_ok());
     apply(&mut state, report_disks(PoolHealth::Online, None, &[("/a", Online, None), ("/b", Online, None)]));
     let put = |state: &State, disks: &[&str]| apply(&mut state.clone(), put_disks(disks)).result;
@@ -902,6 +902,31 @@ fn disks_that_a_pool_runs_on_are_not_exchanged_under_its_volumes() {
     apply(&mut old, create(1, 1, 1, 1, 10, false));
     apply(&mut old, report_disks(PoolHealth::Faulted, Some("DiskTwice"), &seen));
     assert!(matches!(put(&old, &["/a"]), Err(Refusal::DiskNeeded { .. })), "older members would refuse it");
+}
+
+#[test]
+fn a_member_may_leave_an_open_pool_whose_other_disks_have_room() {
+    let mut state = ready();
+    apply(&mut state, put_disks(&["/a", "/b"]));
+    let report = |state: &mut State, health, used: u64| {
+        let seen = ["/a", "/b"].map(|path| (path, DiskHealth::Online, None));
+        let Body::ReportNode(mut body) = report_disks(health, None, &seen) else { unreachable!() };
+        let seen = body.observed.as_mut().unwrap().pools.get_mut(&pool()).unwrap();
+        seen.disks.values_mut().for_each(|disk| disk.capacity = Bytes(100 << 20));
+        (seen.capacity, seen.used) = (Bytes(200 << 20), Bytes(used << 20));
+        apply(state, Body::ReportNode(body));
+    };
+    report(&mut state, PoolHealth::Online, 95);
+    assert!(apply(&mut state, create(1, 1, 1, 1, 10, false)).result.is_ok());
+    let put = |state: &State, disks: &[&str]| apply(&mut state.clone(), put_disks(disks)).result;
+    assert!(put(&state, &["/a"]).is_ok());
+    assert!(matches!(put(&state, &["/b"]), Err(Refusal::DiskInService { .. })), "the lead stays");
+    report(&mut state, PoolHealth::Online, 96);
+    let words = put(&state, &["/a"]).unwrap_err().to_string();
+    assert!(words.contains("holds 96 MiB, and its other disks have room for 95 MiB"), "{words}");
+    assert!(put(&state, &["/a", "/c"]).is_ok());
+    report(&mut state, PoolHealth::Faulted, 0);
+    assert!(matches!(put(&state, &["/a"]), Err(Refusal::DiskNeeded { .. })));
 }
 
 #[test]

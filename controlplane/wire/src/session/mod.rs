@@ -124,6 +124,7 @@ fn encode_pool(pool: &DesiredPool) -> proto::DesiredPool {
         driver: nvme::encode_driver(pool.driver),
         allocation_unit_bytes: pool.extent_bytes,
         cache: pool.cache.as_ref().map(cache::encode_desired),
+        may_shrink: pool.may_shrink,
         renewal: pool.renewal.map(|renewal| match renewal {
             Renewal::Proposed => proto::desired_pool::Renewal::Proposed(true),
             Renewal::Replaces(id) => proto::desired_pool::Renewal::Replaces(id.to_string()),
@@ -149,6 +150,7 @@ fn decode_pool(pool: proto::DesiredPool) -> Result<DesiredPool, WireError> {
             }
             None => None,
         },
+        may_shrink: pool.may_shrink,
         name: pool.name,
         disks: pool.disks.into_iter().map(disk).collect(),
         former: Vec::new(),

@@ -94,6 +94,7 @@ fn desired_pool(name: String) -> DesiredPool {
         former_cache: Vec::new(),
         newer: None,
         refuses_renewal: false,
+        may_shrink: true,
         driver: DiskDriver::Vfio,
     }
 }

@@ -113,6 +113,9 @@ fn volume_report(
         {
             unavailable(Reason::Expended, "its pool needed the space, and has deleted it")
         }
+        _ if let Some(loss) = node.pools.loss_of(desired, &volume.pool, volume.id) => {
+            VolumeHealth::Faulted(loss)
+        }
         true => exported_health(node, volume, endpoints),
         false => unexported_health(node, desired, volume, entry),
     };

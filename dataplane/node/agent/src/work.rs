@@ -102,6 +102,13 @@ async fn reconcile_pool(node: &Node, job: &Job, name: &str, desired: &DesiredNod
     }
     let Some(wanted) = desired.pools.iter().find(|pool| pool.name == name) else { return };
     let Some(pool) = node.pools.get(name) else { return open_pool(node, job, wanted, desired).await };
+    if !needs_resumption(&pool) && node.pools.has_unlisted_member(wanted) {
+        // A blank disk that joins in place of a removed one ends the wait for that one's return.
+        let grown = node.pools.grow(&pool, wanted, desired).await;
+        if !node.pools.needs_reopening(wanted) {
+            return node.jobs.record(job, grown);
+        }
+    }
     let reopens = node.pools.needs_reopening(wanted);
     let examines = !reopens && node.pools.awaits_renewal(wanted);
     if examines {

@@ -291,6 +291,7 @@ fn node_order(index: u64, volumes: Vec<DesiredVolume>) -> DesiredNode {
         former_cache: Vec::new(),
         newer: None,
         refuses_renewal: false,
+        may_shrink: false,
     };
     DesiredNode {
         cluster: ClusterId::from_random(1),

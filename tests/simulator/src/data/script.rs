@@ -49,6 +49,7 @@ impl Script {
             former_cache: Vec::new(),
             newer: None,
             refuses_renewal: false,
+            may_shrink: false,
         };
         let desired = DesiredNode {
             cluster: ClusterId(Uuid::from_u128(u128::from(random.next_u64()))),

@@ -251,6 +251,62 @@ fn a_named_blank_disk_replaces_a_dead_one_without_a_spare_node() {
     assert_eq!(snapshot.replication.as_ref().unwrap().members().count(), 3);
 }
 
+impl Played {
+    fn name_disks(&mut self, paths: &[&str]) {
+        let mut spec = self.state.nodes()[&node(0)].spec.clone();
+        spec.pools.get_mut(&pool()).unwrap().disks = paths.iter().map(|path| path.parse().unwrap()).collect();
+        self.ask(Mutation::PutNode { name: node(0), uid: None, spec }).unwrap();
+    }
+
+    /// Has node 0 report this of its member `/e`, and of its pool while that is listed and after.
+    fn show_member(&mut self, member: DiskObserved, listed: Option<&'static str>) {
+        self.pool_quirk = Box::new(move |n, wanted, seen| {
+            if n == 0 {
+                assert!(wanted.may_shrink);
+                seen.disks.extend(wanted.disks.iter().map(|disk| (disk.path.parse().unwrap(), sound())));
+                seen.disks.insert("/e".parse().unwrap(), member.clone());
+                let is_listed = wanted.disks.iter().any(|disk| disk.path == "/e");
+                let reason = if is_listed { listed } else { Some("DiskLeaving") };
+                seen.problem = reason.map(|reason| Problem { reason: reason.into(), message: "m".into() });
+            }
+        });
+    }
+}
+
+#[test]
+fn a_dead_member_costs_its_replicas_and_not_its_pool() {
+    let mut played = serving(3, 3);
+    played.name_disks(&["/d", "/e"]);
+    played.show_member(disk(DiskHealth::Faulted, Some("DiskErrors")), Some("DiskMissing"));
+    played.tick(70);
+    assert_eq!(played.reason(0), "", "the pool is not evacuated");
+    played.name_disks(&["/d", "/new"]);
+    let on_node_0 = |played: &Played| played.volume().replication.as_ref().unwrap().on(&node(0)).unwrap().id;
+    let (lost, pool_id) = (on_node_0(&played), played.state.nodes()[&node(0)].pool_ids[&pool()]);
+    played.deviate(move |n, seen| {
+        if n == 0 && seen.replica.as_ref().is_some_and(|replica| replica.id == lost) {
+            seen.health = VolumeHealth::Faulted { reason: "DiskMissing".into(), message: "m".into() };
+        }
+    });
+    played.tick(20);
+    assert_eq!((played.phase().as_str(), played.members()), ("Online", vec![0, 1, 2]));
+    assert_ne!(on_node_0(&played), lost);
+    let node = &played.state.nodes()[&node(0)];
+    assert!(node.replacements.is_empty() && node.evacuations.is_empty() && node.pool_ids[&pool()] == pool_id);
+}
+
+#[test]
+fn an_evacuation_ends_when_its_member_is_left_out() {
+    let mut played = serving(3, 2);
+    played.name_disks(&["/d", "/e"]);
+    played.show_member(errors(), None);
+    played.tick(70);
+    assert_eq!(played.reason(0), "Evacuated");
+    played.name_disks(&["/d"]);
+    played.tick(70);
+    assert_eq!(played.reason(0), "");
+}
+
 #[test]
 fn a_wrong_or_new_path_of_the_old_disk_gives_nothing_up() {
     let mut played = serving(3, 3);

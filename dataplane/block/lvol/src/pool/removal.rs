@@ -121,13 +121,13 @@ impl Inner {
 
     /// Goes on with the pass over all maps, until it ends or the time of a step is over.
     async fn empty_for_a_while(self: &Rc<Self>, disk: usize) -> Result<(), RemoveError> {
-        let (deadline, mut stuck) = (self.handle.now() + STEP_TIME, None);
+        let deadline = self.handle.now() + STEP_TIME;
         let mut leaving = self.state.borrow().members.leaving.unwrap_or(Leaving::new(disk));
         while self.handle.now() < deadline {
             self.handle.yield_now().await;
             let next = self.state.borrow().next_extent_on(disk, leaving.next);
             let Some((id, extent, family)) = next else {
-                if let Some(id) = stuck.filter(|_| !leaving.has_moved) {
+                if let Some(id) = leaving.stuck.filter(|_| !leaving.has_moved) {
                     return Err(RemoveError::Stuck(id));
                 }
                 leaving = Leaving::new(disk);
@@ -138,7 +138,7 @@ impl Inner {
                 let has_moved = self.move_off(family, extent).await;
                 self.check_writable()?;
                 leaving.has_moved |= has_moved;
-                stuck = stuck.or((!has_moved).then_some(id));
+                leaving.stuck = leaving.stuck.or((!has_moved).then_some(id));
             }
         }
         self.state.borrow_mut().members.leaving.iter_mut().for_each(|known| *known = leaving);

@@ -142,6 +142,8 @@ pub(super) struct DiskWatch {
     condition: Condition,
     /// Blocks that have failed their checksums since the pool was opened, for the next poll.
     pub(super) mismatches: u64,
+    /// True if the pool goes on without the disk, for the next poll.
+    pub(super) is_suspended: bool,
     rot: Rot,
     search: Rc<Cell<Search>>,
     /// Earliest start of the next heartbeat; never while one runs.
@@ -161,6 +163,7 @@ impl DiskWatch {
             writes: trend(writes),
             condition,
             mismatches: 0,
+            is_suspended: false,
             rot: Rot::default(),
             search: Rc::default(),
             heartbeat_due: Rc::default(),
@@ -186,9 +189,15 @@ impl DiskWatch {
     /// Returns the disk if nothing succeeds on it any more. Hosts have no path to it then, so only a probe
     /// can find out that it works.
     pub(super) fn to_probe(&self) -> Option<Arc<dyn BlockDevice>> {
-        let faulted =
-            self.reads.verdict.max(self.writes.verdict) == DirectionHealth::Faulted && !self.is_unusable();
-        faulted.then(|| Arc::clone(&self.device))
+        let faulted = self.reads.verdict.max(self.writes.verdict) == DirectionHealth::Faulted;
+        ((faulted || self.is_suspended) && !self.is_unusable()).then(|| Arc::clone(&self.device))
+    }
+
+    /// True if a suspended disk has worked for long enough to be taken back.
+    pub(super) fn has_recovered(&self) -> bool {
+        self.is_suspended
+            && self.reads.verdict.max(self.writes.verdict) == DirectionHealth::Healthy
+            && !self.is_unusable()
     }
 
     /// Returns a heartbeat if one is due: a read that shows whether the disk still works.
@@ -278,6 +287,7 @@ impl DiskWatch {
     pub(super) fn is_readable(&self) -> bool {
         self.reads.verdict != DirectionHealth::Faulted
             && self.writes.seen.last != Some(IoError::DeviceGone)
+            && !self.is_suspended
             && !self.is_unusable()
     }
 
@@ -331,6 +341,11 @@ impl DiskWatch {
             return lasting(DiskHealth::Suspected, Reason::DiskMissing, explanation);
         }
         match trend.verdict {
+            DirectionHealth::Healthy | DirectionHealth::Suspected if self.is_suspended => {
+                let explanation = "the disk has failed, and the pool goes on without it until it has worked for \
+                                   half a minute: check the disk and the node's kernel log";
+                lasting(DiskHealth::Faulted, Reason::DiskErrors, explanation)
+            }
             DirectionHealth::Healthy | DirectionHealth::Suspected if self.rot.is_suspected => {
                 let explanation = "the disk keeps returning data that fails its checksums: replace it";
                 lasting(DiskHealth::Suspected, Reason::DiskCorrupts, explanation)

@@ -7,11 +7,12 @@ use basalt_desired::{
     DesiredDisk, DesiredPool, DiskDriver, DiskHealth, DiskReport, Problem, Reason, Renewal,
 };
 use basalt_ids::{PoolId, VolumeId};
-use basalt_lvol::{PoolClient, PoolHealth, ReadOnlyReason};
+use basalt_lvol::{DiskStatus, PoolClient, PoolHealth, ReadOnlyReason};
 use basalt_reactor::Handle;
 
 use super::cache::PoolCache;
 use super::disk_health::DiskWatch;
+use super::reimport::{Reimport, is_unreadable};
 use crate::ports::{DiskBinding, DiskOpener};
 
 /// Pool that is open or has failed to open.
@@ -43,9 +44,37 @@ pub(super) struct PoolEntry {
     pub(super) refuses_renewal: Option<bool>,
     /// Pool of another node that the last attempt to open it has found.
     pub(super) foreign_id: Option<PoolId>,
+    /// Path of the open pool's lead.
+    pub(super) lead: String,
+    /// Disks that were listed when it was opened.
+    pub(super) listed_disks: Vec<DesiredDisk>,
+    /// True while it has a member that was missing then.
+    pub(super) lacks_disk: bool,
+    /// True once that member was left out of the list.
+    pub(super) has_left_out: bool,
+    /// Bits of the members that it was told to avoid.
+    pub(super) avoided: u64,
+    /// True between the steps that empty a member.
+    pub(super) is_emptying: bool,
+    /// True if its volumes may keep a disk open that has left it.
+    pub(super) holds_former_disk: bool,
+    pub(super) reimport: Reimport,
 }
 
 impl PoolEntry {
+    /// Entry of a pool that was just opened, without the state of its disks.
+    pub(super) fn opened(pool: &PoolClient, wanted: &DesiredPool) -> Self {
+        let disks = pool.disks();
+        Self {
+            pool: Some(pool.clone()),
+            driver: wanted.driver,
+            lead: disks.first().and_then(|lead| lead.name.clone()).unwrap_or_default(),
+            listed_disks: wanted.disks.clone(),
+            lacks_disk: disks.iter().any(DiskStatus::is_missing),
+            ..Self::default()
+        }
+    }
+
     /// True if the pool is open and is not the `wanted` one.
     pub(super) fn is_unwanted(&self, wanted: Option<&DesiredPool>) -> bool {
         let Some(open) = &self.pool else { return false };
@@ -64,11 +93,14 @@ impl PoolEntry {
             || self.cache.is_pending(wanted)
             || self.awaits_renewal(wanted)
             || self.new_disks(wanted).next().is_some()
+            || self.is_emptying
+            || !self.departures(wanted).is_empty()
     }
 
     /// True if a replacement is proposed, and the open pool holds on to a disk that is gone or not listed.
     pub(super) fn awaits_renewal(&self, wanted: &DesiredPool) -> bool {
         wanted.renewal == Some(Renewal::Proposed)
+            && !self.keeps_pool(wanted)
             && self.watches.iter().any(|watch| watch.is_removed() || !is_listed(wanted, watch.path()))
     }
 
@@ -77,21 +109,33 @@ impl PoolEntry {
         self.watches.iter().any(|watch| watch.path() == path)
     }
 
-    /// Listed disks that the pool does not run on. There are none while one of its disks is no longer listed,
-    /// because that would be a replacement, which creates the pool anew.
+    /// Listed disks that the pool does not run on. There are none during a replacement that creates the pool
+    /// anew.
     pub(super) fn new_disks<'a>(&'a self, wanted: &'a DesiredPool) -> impl Iterator<Item = &'a DesiredDisk> {
-        let all_listed = self.watches.iter().all(|watch| is_listed(wanted, watch.path()));
-        wanted.disks.iter().filter(move |disk| all_listed && !self.runs_on(&disk.path))
+        let may_grow =
+            self.watches.iter().all(|watch| is_listed(wanted, watch.path())) || self.keeps_pool(wanted);
+        wanted.disks.iter().filter(move |disk| may_grow && !self.runs_on(&disk.path))
     }
 
-    /// Tells each watch how many blocks of its disk have failed their checksums.
-    pub(super) fn note_mismatches(&mut self) {
+    /// Drops the watches and reports of the disks that have left the pool.
+    pub(super) fn forget_removed(&mut self) {
+        let disks = self.pool.as_ref().map(PoolClient::disks).unwrap_or_default();
+        let has_left =
+            |watch: &mut DiskWatch| disks.iter().all(|it| it.name.as_deref() != Some(watch.path()));
+        for watch in self.watches.extract_if(.., has_left) {
+            self.disks.retain(|seen| seen.path != watch.path());
+        }
+        self.lacks_disk = disks.iter().any(DiskStatus::is_missing);
+    }
+
+    /// Tells each watch how many blocks of its disk have failed their checksums, and whether it is suspended.
+    pub(super) fn inform_watches(&mut self) {
         let Some(pool) = &self.pool else { return };
         for (disk, count) in pool.disks().into_iter().zip(pool.checksum_stats().mismatches) {
             if let Some(watch) =
                 self.watches.iter_mut().find(|watch| disk.name.as_deref() == Some(watch.path()))
             {
-                watch.mismatches = count;
+                (watch.mismatches, watch.is_suspended) = (count, disk.is_suspended);
             }
         }
     }
@@ -128,7 +172,24 @@ impl PoolEntry {
         // With another id or other disks, the same pool might not be found again.
         let same = self.pool.as_ref().is_some_and(|pool| wanted.id == Some(pool.id()))
             && self.watches.iter().all(|watch| watch.is_removed() || is_listed(wanted, watch.path()));
-        same && ((self.driver != wanted.driver && !has_cache) || self.has_lost_disk() || self.has_late_disk())
+        same && ((self.driver != wanted.driver && !has_cache)
+            || self.has_lost_disk(wanted)
+            || self.has_late_disk()
+            || self.needs_import(wanted))
+    }
+
+    /// True if a new import would take a suspended disk back, release a former one, or make the pool writable.
+    /// It would also forget a failed flush.
+    fn needs_import(&self, wanted: &DesiredPool) -> bool {
+        let gives_up = wanted.may_shrink
+            && self.lacks_disk
+            && self.listed_disks != wanted.disks
+            && self.pool.as_ref().is_some_and(is_unreadable);
+        (gives_up
+            || self.reimport.is_due()
+            || self.holds_former_disk
+            || self.watches.iter().any(DiskWatch::has_recovered))
+            && !self.watches.iter().any(DiskWatch::has_lost_writes)
     }
 
     /// True if the closed pool may still hold one of the disks. The new one must not start without it.
@@ -138,11 +199,14 @@ impl PoolEntry {
     }
 
     /// True if a disk under the user-space driver was removed, or one under the kernel's has returned.
-    pub(super) fn has_lost_disk(&self) -> bool {
+    pub(super) fn has_lost_disk(&self, wanted: &DesiredPool) -> bool {
         let is_removed = |watch: &DiskWatch| self.driver == DiskDriver::Vfio && watch.is_removed();
         // A reopening would make the pool forget a failed flush of another disk.
         let may_return = !self.watches.iter().any(|watch| watch.has_lost_writes() && !watch.has_returned());
-        self.watches.iter().any(|watch| is_removed(watch) || (may_return && watch.has_returned()))
+        let has_departures = !self.departures(wanted).is_empty();
+        let mut awaited =
+            self.watches.iter().filter(|watch| !has_departures || is_listed(wanted, watch.path()));
+        awaited.any(|watch| is_removed(watch) || (may_return && watch.has_returned()))
     }
 
     /// Listed disks that are not in service. A disk may come back under another path.
@@ -195,7 +259,7 @@ pub(crate) fn needs_resumption(pool: &PoolClient) -> bool {
     )
 }
 
-fn is_listed(wanted: &DesiredPool, path: &str) -> bool {
+pub(super) fn is_listed(wanted: &DesiredPool, path: &str) -> bool {
     wanted.disks.iter().any(|disk| disk.path == path)
 }
 

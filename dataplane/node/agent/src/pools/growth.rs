@@ -2,18 +2,27 @@
 
 use std::sync::Arc;
 
-use basalt_desired::{DesiredDisk, DiskHealth, DiskReport, Problem, Reason, Renewal};
+use basalt_desired::{DesiredDisk, DesiredPool, DiskHealth, DiskReport, Problem, Reason};
 use basalt_lvol::layout::{Role, Superblock};
 use basalt_lvol::{
-    DiskContent, DiskRefusal, GrowError, NewPoolDisk, PoolClient, PoolDisk, PoolHealth, examine,
+    DiskContent, DiskRefusal, DiskStatus, GrowError, NewPoolDisk, PoolClient, PoolDisk, PoolHealth, examine,
 };
 use basalt_reactor::Handle;
 
 use super::cache::PoolCache;
 use super::disk_health::DiskWatch;
+use super::entry::is_listed;
 use super::open::open_disk;
 use super::open_error::OpenError;
 use crate::ports::{DiskBinding, DiskOpener};
+
+/// Circumstances in which a disk joins a pool.
+#[derive(Clone, Copy)]
+pub(super) struct Joining<'a> {
+    pub(super) pool: &'a DesiredPool,
+    /// True if a blank disk may join while a member is missing.
+    pub(super) may_replace: bool,
+}
 
 /// Opens a disk and adds it to a pool. Returns its watch, or a report with the problem.
 pub(super) async fn add_disk(
@@ -23,15 +32,15 @@ pub(super) async fn add_disk(
     cache: &PoolCache,
     wanted: &DesiredDisk,
     binding: &DiskBinding,
-    renewal: Option<Renewal>,
+    joining: Joining<'_>,
 ) -> (Option<DiskWatch>, DiskReport) {
     // If no disk of the pool is missing, this one is certainly not among them.
-    let may_be_member = pool.disks().iter().any(|disk| disk.name.is_none());
+    let may_be_member = pool.disks().iter().any(DiskStatus::is_missing);
     let (device, mut report) = open_disk(opener, &wanted.path, may_be_member, binding).await;
     if let Some(device) = device {
         let watch = DiskWatch::new(wanted.path.clone(), Arc::clone(&device.device));
         let added =
-            add_opened(handle, pool, cache.wrap(device), wanted.overwrite_foreign_data, renewal).await;
+            add_opened(handle, pool, cache.wrap(device), wanted.overwrite_foreign_data, joining).await;
         cache.follow(pool);
         match added {
             Ok(()) => {
@@ -52,7 +61,7 @@ async fn add_opened(
     pool: &PoolClient,
     disk: PoolDisk,
     overwrite: bool,
-    renewal: Option<Renewal>,
+    joining: Joining<'_>,
 ) -> Result<(), Problem> {
     let path = disk.name.clone();
     let content = examine(handle, &disk).await.map_err(|fault| OpenError::of_fault(fault).problem)?;
@@ -60,10 +69,11 @@ async fn add_opened(
         && found.pool == pool.id()
         && found.role != Role::MemberInCreation
     {
-        return Err(of_the_pool(pool, &path, found).await);
+        return Err(of_the_pool(pool, joining.pool, &path, found).await);
     }
-    if let Some(missing) = pool.disks().iter().find(|disk| disk.name.is_none()) {
-        if renewal.is_some() && matches!(content, DiskContent::Blank) {
+    let replaces = joining.may_replace && matches!(content, DiskContent::Blank);
+    if let Some(missing) = pool.disks().iter().find(|disk| disk.is_missing() && !replaces) {
+        if joining.pool.renewal.is_some() && matches!(content, DiskContent::Blank) {
             return Err(super::renewal::blank(&path));
         }
         if let Some(damage) = damage_of(&path, content) {
@@ -72,7 +82,8 @@ async fn add_opened(
             return Err(Problem::new(Reason::PoolDamaged, message));
         }
         let message = format!(
-            "{path} is not added while disk {} of the pool is missing: bring that back first",
+            "{path} is not added while disk {} of the pool is missing: bring that back first, or replace it as \
+             docs/operate/disks.md says",
             missing.record.id
         );
         return Err(Problem::new(Reason::DiskNotAdded, message));
@@ -94,7 +105,7 @@ fn damage_of(path: &str, content: DiskContent) -> Option<DiskRefusal> {
 }
 
 /// Problem of a disk whose superblock names the pool, although the pool does not run on it.
-async fn of_the_pool(pool: &PoolClient, path: &str, found: &Superblock) -> Problem {
+async fn of_the_pool(pool: &PoolClient, wanted: &DesiredPool, path: &str, found: &Superblock) -> Problem {
     let known = pool.disks().into_iter().find(|disk| disk.record.id == found.disk);
     let known = known.map(|disk| disk.name);
     let (name, superblock) = (path.to_owned(), found.clone());
@@ -106,6 +117,13 @@ async fn of_the_pool(pool: &PoolClient, path: &str, found: &Superblock) -> Probl
         Some(None) => {
             let message = format!(
                 "{path} is a disk of the pool that was missing when the pool was opened: wait until the pool is reopened, and restart the daemon if that does not happen"
+            );
+            Problem::new(Reason::DiskAwaitsRestart, message)
+        }
+        Some(Some(original)) if !is_listed(wanted, &original) => {
+            let message = format!(
+                "{path} is the disk that the pool runs on as {original}, or a copy of it: restart the daemon to use \
+                 the new path, or list {original} again"
             );
             Problem::new(Reason::DiskAwaitsRestart, message)
         }
@@ -122,9 +140,9 @@ async fn of_the_pool(pool: &PoolClient, path: &str, found: &Superblock) -> Probl
         }
         None => {
             let message = format!(
-                "{path} is labelled as a disk of the pool, but the pool does not know it: it belongs to an earlier or \
-                 later state of the pool, or to a copy of it. Remove {path} from spec.pools[].disks before the \
-                 daemon restarts"
+                "{path} is labelled as a disk of the pool, but the pool does not know it: it was removed from the \
+                 pool, or belongs to another state or a copy of it. Remove {path} from spec.pools[].disks before the \
+                 daemon restarts; a removed disk can be added again once it is wiped"
             );
             Problem::new(Reason::DiskNotInUse, message)
         }

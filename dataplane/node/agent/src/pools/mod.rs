@@ -15,9 +15,11 @@ mod disk_health;
 mod entry;
 mod features;
 mod growth;
+mod members;
 mod notes;
 mod open;
 mod open_error;
+mod reimport;
 mod renewal;
 mod report;
 mod shares;
@@ -45,7 +47,7 @@ pub use self::cache::{OfflineDisks, OfflineError, cache_settings};
 use self::disk_health::{DiskWatch, POLL_INTERVAL, PROBE_INTERVAL, add_nvme, probe};
 use self::entry::PoolEntry;
 pub(crate) use self::entry::needs_resumption;
-use self::open::{Opening, open_disk, open_disks, open_pool};
+use self::open::{Opening, open_disk, open_pool};
 use self::open_error::OpenError;
 use self::shares::Shares;
 pub use self::usage::SpaceCounts;
@@ -182,15 +184,15 @@ impl Pools {
             return Err(loss.into());
         }
         let (handle, owner) = (&self.handle, &self.shares.borrow_mut().assign_owner(name));
-        let opening = Opening { handle, owner, opener: &*self.disks, cache: &cache, wanted, desired };
         let binding = DiskBinding::new(desired, wanted.driver);
-        let (devices, mut reports) = open_disks(&*self.disks, wanted, &binding).await;
-        let offered = devices.iter().map(|disk| disk.name.clone()).collect();
+        let (devices, mut reports, offered) = self.gather_disks(wanted, &binding).await;
         let is_early = self.entry(name).is_some_and(|entry| entry.awaits_claim(&reports));
         let watch = |disk: &PoolDisk| DiskWatch::new(disk.name.clone(), Arc::clone(&disk.device));
         let mut watches: Vec<DiskWatch> = devices.iter().map(watch).collect();
         let missing = reports.iter().find_map(|report| report.problem.clone());
         let blank = renewal::blank_disks(&self.handle, wanted, &devices).await;
+        let opener = &*self.disks;
+        let opening = Opening { handle, owner, opener, cache: &cache, wanted, desired, blank: &blank };
         let opened = match &missing {
             // A new pool is never created from only some of its disks.
             Some(problem) if wanted.id.is_none() || is_early => Err(OpenError::of(problem.clone())),
@@ -226,50 +228,51 @@ impl Pools {
         let unallocated = self.allocate(&pool).await.err();
         let unswitched = features::switch(name, &pool, desired).await.err();
         let entry = PoolEntry {
-            pool: Some(pool.clone()),
             disks: reports,
             watches,
-            driver: wanted.driver,
             binding: Some(binding),
             offered,
             listed_at_opening: desired.volumes.iter().map(|volume| volume.id).collect(),
             unallocated: unallocated.is_some(),
             problem,
             cache,
-            ..PoolEntry::default()
+            reimport: self.update(name, |entry| entry.reimport).after(&pool, self.handle.now()),
+            ..PoolEntry::opened(&pool, wanted)
         };
         self.entries.borrow_mut().insert(name.to_owned(), entry);
         Ok((pool, unallocated.or(unswitched)))
     }
 
-    /// Reconciles the cache of an open pool, adds new disks, preallocates its metadata, and switches it to
-    /// new features. Fails with one of the problems.
+    /// Reconciles the cache of an open pool, adds and removes disks, preallocates its metadata, and switches it
+    /// to new features. Fails with one of the problems.
     pub(crate) async fn grow(
         &self,
         pool: &PoolClient,
         wanted: &DesiredPool,
         desired: &DesiredNode,
     ) -> Result<(), Problem> {
-        let (driver, disks) = self.update(&wanted.name, |entry| {
-            (entry.driver, entry.new_disks(wanted).cloned().collect::<Vec<_>>())
+        let (driver, disks, may_replace) = self.update(&wanted.name, |entry| {
+            let may_replace = entry.keeps_pool(wanted) && (wanted.renewal.is_some() || entry.has_left_out);
+            (entry.driver, entry.new_disks(wanted).cloned().collect::<Vec<_>>(), may_replace)
         });
+        let joining = growth::Joining { pool: wanted, may_replace };
         let (binding, mut not_added) = (DiskBinding::new(desired, driver), None);
         let cache = self.update(&wanted.name, |entry| Rc::clone(&entry.cache));
         let uncached = cache.reconcile((&self.handle, &*self.disks), pool, wanted).await.err();
         for disk in disks {
             let (watch, report) =
-                growth::add_disk(&self.handle, &*self.disks, pool, &cache, &disk, &binding, wanted.renewal)
-                    .await;
+                growth::add_disk(&self.handle, &*self.disks, pool, &cache, &disk, &binding, joining).await;
             let message = report.problem.as_ref().map(|problem| &problem.message);
             not_added =
                 not_added.or_else(|| message.map(|message| Problem::new(Reason::DiskNotAdded, message)));
             self.update(&wanted.name, |entry| entry.note_disk(watch, report));
         }
+        let unremoved = self.shrink(pool, wanted).await.err();
         self.shares.borrow_mut().divide_memory(None, self.open_pools(), desired.pools.len());
         let unallocated = self.allocate(pool).await.err();
         self.update(&wanted.name, |entry| entry.unallocated = unallocated.is_some());
         let unswitched = features::switch(&wanted.name, pool, desired).await.err();
-        not_added.or(unallocated).or(unswitched).or(uncached).map_or(Ok(()), Err)
+        not_added.or(unremoved).or(unallocated).or(unswitched).or(uncached).map_or(Ok(()), Err)
     }
 
     /// Closes a pool that is not desired any more, and frees its disks. Its data is not touched.
@@ -293,7 +296,7 @@ impl Pools {
         desired: &DesiredNode,
     ) -> Result<impl Future<Output = ()> + use<>, Problem> {
         let (driver, idle) = self.update(&wanted.name, |entry| {
-            (entry.driver, entry.has_lost_disk().then(|| entry.idle_disks(wanted)))
+            (entry.driver, entry.has_lost_disk(wanted).then(|| entry.idle_disks(wanted)))
         });
         let binding = DiskBinding::new(desired, wanted.driver);
         let loss = self.update(&wanted.name, |entry| entry.cache.loss());
@@ -314,9 +317,9 @@ impl Pools {
         // A sound cache serves the last requests of the hosts, and the pool's last checkpoint.
         let cache = loss.is_none().then(|| self.update(&wanted.name, |entry| Rc::clone(&entry.cache)));
         let cache_loss = loss.filter(|loss| loss.reason == Reason::CacheLost);
-        self.entries
-            .borrow_mut()
-            .insert(wanted.name.clone(), PoolEntry { closed, cache_loss, ..PoolEntry::default() });
+        self.update(&wanted.name, |entry| {
+            *entry = PoolEntry { closed, cache_loss, reimport: entry.reimport, ..PoolEntry::default() };
+        });
         Ok(async move {
             if let Some(cache) = cache {
                 cache.suspend().await;
@@ -332,7 +335,7 @@ impl Pools {
             return self.next_poll.get();
         }
         let mut entries = self.entries.borrow_mut();
-        entries.values_mut().for_each(PoolEntry::note_mismatches);
+        entries.values_mut().for_each(PoolEntry::inform_watches);
         let mut watches: Vec<_> = entries.values_mut().flat_map(|entry| &mut entry.watches).collect();
         watches.iter_mut().for_each(|watch| watch.poll(now));
         self.next_poll.set(now + POLL_INTERVAL);
@@ -347,6 +350,10 @@ impl Pools {
                 drop(self.handle.spawn(heartbeat));
             }
             entries.values().for_each(|entry| entry.search_disks(&self.handle, &*self.disks));
+        }
+        for entry in entries.values_mut() {
+            entry.avoid_dead_members();
+            entry.reimport.poll(now);
         }
         if is_empty { Instant::FAR_FUTURE } else { self.next_poll.get() }
     }
@@ -518,13 +525,14 @@ impl Pools {
         paths: &[String],
         binding: &DiskBinding,
     ) -> Result<(), Problem> {
+        let is_renewed = wanted.renewal.is_some() && !self.update(&wanted.name, |it| it.keeps_pool(wanted));
         for path in paths {
             let (disk, report) = open_disk(&*self.disks, path, true, binding).await;
             let mut problem = report.problem;
             if let Some(disk) = disk {
                 problem = Some(match examine(&self.handle, &disk).await {
                     Ok(DiskContent::Pool(found)) if found.pool == pool.id() => return Ok(()),
-                    Ok(DiskContent::Blank) if wanted.renewal.is_some() => renewal::blank(path),
+                    Ok(DiskContent::Blank) if is_renewed => renewal::blank(path),
                     Ok(_) => Problem::new(
                         Reason::DiskMissing,
                         format!("{path} is not the disk that was removed: bring that one back"),
@@ -534,7 +542,7 @@ impl Pools {
             }
             self.update(&wanted.name, |entry| match entry.disks.iter_mut().find(|seen| seen.path == *path) {
                 Some(seen) => seen.problem = problem,
-                None if wanted.renewal.is_some() => {
+                None if is_renewed => {
                     entry.disks.push(DiskReport { health: DiskHealth::Offline, problem, ..report });
                 }
                 None => {}

@@ -84,6 +84,8 @@ pub(super) struct Opening<'a> {
     pub(super) cache: &'a PoolCache,
     pub(super) wanted: &'a DesiredPool,
     pub(super) desired: &'a DesiredNode,
+    /// Paths of the blank disks that are listed in place of others.
+    pub(super) blank: &'a [String],
 }
 
 /// Imports or creates a pool on disks that are open.
@@ -105,13 +107,20 @@ async fn import(
     devices: Vec<PoolDisk>,
     found: &[Found],
 ) -> Result<PoolClient, OpenError> {
-    let &Opening { handle, owner, opener, cache, wanted, desired } = opening;
+    let &Opening { handle, owner, opener, cache, wanted, desired, .. } = opening;
     let labelled =
         devices.iter().zip(found).filter_map(|(disk, found)| Some((&*disk.name, found.as_deref()?)));
     let own = labelled.filter(|(_, found)| (found.cluster, found.pool) == (desired.cluster, id)).collect();
     cache.resume((handle, opener), wanted, own).await.map_err(OpenError::of)?;
+    // No listed path may lead to a missing member: each has a disk of the pool, or its blank replacement.
     let (cluster, disks) = (desired.cluster, own_disks(id, devices, found));
-    let import = async move |owner: Handle| Pool::import(&owner, cluster, disks).await;
+    let is_known =
+        |path: &String| opening.blank.contains(path) || disks.iter().any(|disk| disk.name == *path);
+    let gives_up = wanted.may_shrink && wanted.disks.iter().all(|disk| is_known(&disk.path));
+    let import = async move |owner: Handle| match gives_up {
+        true => Pool::import_without_missing(&owner, cluster, disks).await,
+        false => Pool::import(&owner, cluster, disks).await,
+    };
     let pool = PoolClient::open(handle, owner, import).await;
     pool.map_err(|error| cache.loss().map_or_else(|| OpenError::of_import(error), OpenError::of))
 }

@@ -6,7 +6,8 @@ use basalt_desired::{
 use basalt_lvol::{PoolClient, PoolHealth as Health, ReadOnlyReason};
 
 use super::disk_health::DiskWatch;
-use super::entry::PoolEntry;
+use super::entry::{PoolEntry, is_listed};
+use super::members::Departure;
 use super::usage::Usage;
 
 /// Remedy that leads to a new pool on other disks.
@@ -56,8 +57,8 @@ pub(super) fn pool_report(
     };
     let (health, problem) = match pool.health() {
         Health::Online => match entry.failing_disk() {
-            Some(problem) => (PoolHealth::ReadOnly, Some(problem)),
-            None => (PoolHealth::Online, warning(entry, pool, desired, failure, usage)),
+            Some(problem) if !entry.is_spared(desired) => (PoolHealth::ReadOnly, Some(problem)),
+            _ => (PoolHealth::Online, warning(entry, pool, desired, failure, usage)),
         },
         Health::ReadOnly(reason) => {
             let missing = match reason {
@@ -105,7 +106,11 @@ fn warning(
     usage: &Usage,
 ) -> Option<Problem> {
     let unlisted = unlisted(entry, desired).next().map(|watch| still_in_use(watch.path()));
-    unlisted
+    let is_of_departure = |it: &&Problem| matches!(it.reason, Reason::DiskLeaving | Reason::DiskNotNamed);
+    let departure = entry.departures(desired).first().map(Departure::progress);
+    dead_member(entry, desired)
+        .or_else(|| departure.map(|progress| failure.filter(is_of_departure).cloned().unwrap_or(progress)))
+        .or(unlisted)
         .or_else(|| without_disk(entry, pool, desired))
         .or_else(|| entry.displaced_disk())
         .or_else(|| failure.filter(|problem| problem.reason != Reason::CacheOffline).cloned())
@@ -113,6 +118,17 @@ fn warning(
         .or_else(|| layout_mismatch(pool, desired))
         .or_else(|| unrepaired_damage(pool))
         .or_else(|| missing_reserve(usage.reserve_missing(&desired.name)))
+}
+
+/// Problem of a pool that goes on without a listed member.
+fn dead_member(entry: &PoolEntry, desired: &DesiredPool) -> Option<Problem> {
+    let dead = entry.watches.iter().find(|watch| !watch.is_readable() && is_listed(desired, watch.path()))?;
+    let message = format!(
+        "the pool runs without its disk {}, which has failed; volumes without data on it are served: name a blank \
+         disk in its place in spec.pools[].disks, or leave it out",
+        dead.path()
+    );
+    entry.is_spared(desired).then(|| Problem::new(Reason::DiskMissing, message))
 }
 
 /// Adds the remedy for a pool whose disk was replaced by a blank one.
@@ -135,8 +151,9 @@ pub(super) fn not_in_use(path: &str) -> Problem {
 
 fn still_in_use(path: &str) -> Problem {
     let message = format!(
-        "{path} is a disk of the pool but is no longer listed; disks cannot be removed yet: list it again before \
-         the daemon restarts, or its data will be missing; or {RECREATE}"
+        "{path} is a disk of the pool but is no longer listed, and cannot leave it: list it again before the daemon \
+         restarts, or its data may be missing. A disk other than the first can leave a pool that has no cache and \
+         runs on all listed disks"
     );
     Problem::new(Reason::DiskNotNamed, message)
 }
@@ -144,7 +161,7 @@ fn still_in_use(path: &str) -> Problem {
 /// Problem of an open pool that runs without one of its disks, listed or not.
 fn without_disk(entry: &PoolEntry, pool: &PoolClient, desired: &DesiredPool) -> Option<Problem> {
     let disks = pool.disks();
-    let missing = disks.iter().find(|disk| disk.name.is_none())?;
+    let missing = disks.iter().find(|disk| disk.is_missing())?;
     let listed = desired.disks.iter().map(|disk| disk.path.as_str()).filter(|path| !entry.runs_on(path));
     let seen = listed.filter_map(|path| entry.disks.iter().find(|seen| seen.path == path));
     // It is unknown which of them is the missing one.
@@ -215,10 +232,12 @@ fn unlisted_disks<'a>(
     entry: Option<&'a PoolEntry>,
     desired: &'a DesiredPool,
 ) -> impl Iterator<Item = DiskReport> + 'a {
-    entry.into_iter().flat_map(move |entry| unlisted(entry, desired)).map(|watch| {
+    let departures = entry.map(|entry| entry.departures(desired)).unwrap_or_default();
+    entry.into_iter().flat_map(move |entry| unlisted(entry, desired)).map(move |watch| {
         let (health, problem) = watch.health();
         let path = watch.path().to_owned();
-        let problem = problem.unwrap_or_else(|| still_in_use(&path));
+        let leaving = departures.iter().find(|departure| departure.name == path).map(Departure::progress);
+        let problem = problem.or(leaving).unwrap_or_else(|| still_in_use(&path));
         DiskReport { path, health, capacity: watch.capacity(), problem: Some(problem), nvme: None }
     })
 }

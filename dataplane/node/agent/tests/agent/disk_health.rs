@@ -89,7 +89,10 @@ fn a_disk_of_several_takes_only_the_volumes_with_it_that_have_data_there() {
         let thin = DesiredVolume { thin: true, ..wanted(3, 4 * MIB) };
         let volumes = vec![wanted(1, 4 * MIB), wanted(2, 10 * MIB), thin];
         let desired = DesiredNode { volumes: volumes.into(), ..on_disks(1, None, &["/disk", "/second"]) };
-        agent.apply(desired).await.unwrap();
+        agent.apply(desired.clone()).await.unwrap();
+        // Only a pool with a known id is reopened.
+        let known = on_disks(2, settled(&handle, &agent).await.pools[0].id, &["/disk", "/second"]);
+        agent.apply(DesiredNode { volumes: desired.volumes, ..known }).await.unwrap();
         settled(&handle, &agent).await;
         let [own, other, thin] =
             [1, 2, 3].map(|number| Bytes::open(&handle, &*node.device(volume_id(number))));
@@ -113,11 +116,12 @@ fn a_disk_of_several_takes_only_the_volumes_with_it_that_have_data_there() {
             bytes.flush().await.unwrap();
             assert_eq!(bytes.read(0, 512).await.unwrap(), [7; 512]);
         }
-        // A cached first write needs all disks; from then on its volume is not what it promises.
-        thin.write(MIB, &[1; 512]).await.unwrap_err();
-        let third = |report: &NodeReport| !matches!(report.volumes[2].health, VolumeHealth::Online);
-        let report = eventually(&handle, &agent, third).await;
-        assert_eq!(healths(&report)[0], VolumeHealth::Online);
+        // A cached first write flushes all disks, so the pool suspends the dead one.
+        thin.write(MIB, &[1; 512]).await.unwrap();
+        thin.flush().await.unwrap();
+        handle.sleep(Duration::from_secs(5)).await;
+        let [first, _, third] = healths(&agent.report()).try_into().unwrap();
+        assert_eq!([first, third], [VolumeHealth::Online, VolumeHealth::Online]);
         faults.clear();
         handle.sleep(Duration::from_secs(60)).await;
         let report = agent.report();

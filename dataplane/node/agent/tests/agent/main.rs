@@ -19,6 +19,7 @@ mod keyed;
 mod layers;
 mod limits;
 mod links;
+mod members;
 mod node;
 mod owners;
 mod pool_disks;

@@ -286,6 +286,7 @@ pub(crate) fn desired(index: u64) -> DesiredNode {
             former_cache: Vec::new(),
             newer: None,
             refuses_renewal: false,
+            may_shrink: false,
         }],
         volumes: Default::default(),
         tombstones: Vec::new(),

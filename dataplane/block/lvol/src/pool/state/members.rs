@@ -23,6 +23,8 @@ pub(crate) struct Leaving {
     /// Volume and extent at which the pass goes on.
     pub(crate) next: (VolumeId, u64),
     pub(crate) has_moved: bool,
+    /// First volume with an extent that did not move.
+    pub(crate) stuck: Option<VolumeId>,
 }
 
 /// Change of a chunk whose data may be only in the write cache of a member.
@@ -40,7 +42,7 @@ pub(crate) struct Unflushed {
 impl Leaving {
     /// Begins a pass.
     pub(crate) fn new(disk: usize) -> Self {
-        Self { disk, next: (VolumeId::from_bytes([0; 16]), 0), has_moved: false }
+        Self { disk, next: (VolumeId::from_bytes([0; 16]), 0), has_moved: false, stuck: None }
     }
 }
 

@@ -137,6 +137,7 @@ fn full() -> DesiredNode {
             former_cache: Vec::new(),
             newer: None,
             refuses_renewal: false,
+            may_shrink: false,
             driver: Default::default(),
         }],
         volumes: vec![served, snapshot].into(),

@@ -1,0 +1,218 @@
+//! Members that die, leave or are replaced while their pool stays.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use basalt_agent::{
+    Agent, DesiredNode, DesiredVolume, DiskHealth, NodeReport, PoolHealth, Provision, Reason, VolumeHealth,
+};
+use basalt_bdev::{IoError, Lba};
+use basalt_desired::Renewal;
+use basalt_device_mem::{DelayDevice, Delays, Fault, Faults, FaultyDevice, OperationKind};
+use basalt_ids::PoolId;
+use basalt_lvol::{DiskContent, examine};
+use basalt_reactor::Handle;
+
+use crate::node::{Node, eventually, health_of, on_disks, pool_reason, settled, tombstone, wanted};
+use crate::support::{Bytes, MIB, in_life, named, page_of_volume, run, volume_id};
+
+/// Node whose pool has volume 1 on `/a` and volume 2 on `/b`, with the blank disk `/new`. The first page of each
+/// volume holds its number.
+struct Rig {
+    handle: Handle,
+    node: Rc<Node>,
+    agent: Agent,
+    id: Option<PoolId>,
+    /// Faults of `/b`.
+    faults: Arc<Faults>,
+}
+
+impl Rig {
+    /// `read` is the time of a read of `/b`.
+    async fn new(handle: Handle, read: Duration) -> Self {
+        let disk = || in_life(vec![0; 16 << 20], 1);
+        let delays = Delays { read, write: Duration::ZERO, flush: Duration::ZERO };
+        let member = FaultyDevice::new(Arc::new(DelayDevice::new(disk(), delays)));
+        let (node, faults) = (Rc::new(Node::default()), Arc::clone(member.faults()));
+        node.disks.borrow_mut().extend(["/a", "/new"].map(|path| (path.into(), Ok(disk() as _))));
+        node.disks.borrow_mut().insert("/b".into(), Ok(Arc::new(member)));
+        let mut rig = Self { agent: node.start(&handle).await, handle, node, id: None, faults };
+        rig.agent.apply(rig.listing(1, &["/a", "/b"])).await.unwrap();
+        rig.id = settled(&rig.handle, &rig.agent).await.pools[0].id;
+        for number in [1, 2] {
+            rig.bytes(number).write_durably(0, &[number; 4096]).await.unwrap();
+        }
+        rig.agent.apply(rig.listing(2, &["/a", "/b"])).await.unwrap();
+        rig
+    }
+
+    fn listing(&self, index: u64, paths: &[&str]) -> DesiredNode {
+        let provision = if self.id.is_some() { Provision::Expect } else { Provision::Create };
+        let volumes =
+            [1, 2].map(|number| DesiredVolume { thin: true, provision, ..wanted(number, 64 * MIB) });
+        let mut state = DesiredNode { volumes: volumes.to_vec().into(), ..on_disks(index, self.id, paths) };
+        state.pools[0].may_shrink = true;
+        state
+    }
+
+    fn bytes(&self, number: u8) -> Bytes {
+        Bytes::open(&self.handle, &*self.node.device(volume_id(number)))
+    }
+
+    async fn restart(&mut self) {
+        self.agent.stop();
+        self.agent = self.node.start(&self.handle).await;
+    }
+
+    async fn until(&self, condition: impl Fn(&NodeReport) -> bool) -> NodeReport {
+        eventually(&self.handle, &self.agent, |report| !report.pools.is_empty() && condition(report)).await
+    }
+
+    /// Waits until the pool is sound on so many disks, and all volumes are served.
+    async fn until_sound(&self, disks: usize) -> NodeReport {
+        let is_sound = |report: &NodeReport| {
+            let pool = &report.pools[0];
+            (pool.health, pool.id, &pool.problem, pool.disks.len())
+                == (PoolHealth::Online, self.id, &None, disks)
+                && report.settled
+                && report.volumes.iter().all(|volume| volume.health == VolumeHealth::Online)
+        };
+        self.until(is_sound).await
+    }
+}
+
+#[test]
+fn a_blank_disk_replaces_a_dead_member_alone() {
+    // The daemon runs on, or restarts with the disk failing or gone. Volume 2 may have an unflushed write.
+    for (restarts, is_gone, is_flushed) in [(false, false, false), (true, false, true), (true, true, false)] {
+        run(51, async move |handle| {
+            let mut rig = Rig::new(handle, Duration::ZERO).await;
+            if !is_flushed {
+                rig.bytes(2).write(8 * MIB, &[3; 4096]).await.unwrap();
+            }
+            rig.faults.inject(Fault::always(OperationKind::Any, IoError::Medium));
+            if is_gone {
+                rig.node.disks.borrow_mut().remove("/b");
+            }
+            if restarts {
+                rig.restart().await;
+            }
+            if !is_gone {
+                let is_told = |report: &NodeReport| {
+                    pool_reason(report) == Some(Reason::DiskMissing)
+                        && health_of(report, 1) == VolumeHealth::Online
+                };
+                rig.until(|report| health_of(report, 1) == VolumeHealth::Online).await;
+                rig.bytes(1).write(MIB, &[4; 4096]).await.unwrap();
+                rig.bytes(1).flush().await.unwrap();
+                let report = rig.until(is_told).await;
+                assert_eq!(report.pools[0].health, PoolHealth::Online);
+                assert!(matches!(health_of(&report, 2), VolumeHealth::Unavailable(_)), "{report:?}");
+            }
+            settled(&rig.handle, &rig.agent).await;
+
+            let mut replacing = rig.listing(3, &["/a", "/new"]);
+            replacing.pools[0].renewal = Some(Renewal::Proposed);
+            rig.agent.apply(replacing).await.unwrap();
+            let is_lost = |report: &NodeReport| {
+                let mut problems = report.pools[0].disks.iter().flat_map(|disk| &disk.problem);
+                assert!(problems.all(|problem| problem.reason != Reason::DiskBlank), "{report:?}");
+                report.settled && matches!(health_of(report, 2), VolumeHealth::Faulted(_))
+            };
+            let report = rig.until(is_lost).await;
+            assert_eq!(
+                (pool_reason(&report), health_of(&report, 1)),
+                (Some(Reason::DiskLeaving), VolumeHealth::Online)
+            );
+
+            let mut rebuilt = rig.listing(4, &["/a", "/new"]);
+            rebuilt.volumes = vec![rebuilt.volumes[0].clone(), wanted(3, 12 * MIB)].into();
+            rig.agent.apply(DesiredNode { tombstones: vec![tombstone(2, 2)], ..rebuilt }).await.unwrap();
+            rig.until_sound(2).await;
+            rig.restart().await;
+            rig.until_sound(2).await;
+            assert_eq!(rig.bytes(1).read(0, 4096).await.unwrap(), [1; 4096]);
+        });
+    }
+}
+
+#[test]
+fn a_member_that_was_left_out_while_it_was_away_comes_back_with_its_data() {
+    run(52, async |handle| {
+        let mut rig = Rig::new(handle, Duration::ZERO).await;
+        let member = rig.node.disks.borrow_mut().remove("/b").unwrap();
+        rig.restart().await;
+        rig.agent.apply(rig.listing(3, &["/a"])).await.unwrap();
+        rig.until(|report| report.settled && matches!(health_of(report, 2), VolumeHealth::Faulted(_))).await;
+        rig.node.disks.borrow_mut().insert("/b".into(), member);
+        rig.agent.apply(rig.listing(4, &["/a", "/b"])).await.unwrap();
+        rig.until_sound(2).await;
+        assert_eq!(rig.bytes(2).read(0, 4096).await.unwrap(), [2; 4096]);
+    });
+}
+
+#[test]
+fn a_suspended_member_that_works_again_is_taken_back() {
+    run(53, async |handle| {
+        let rig = Rig::new(handle, Duration::ZERO).await;
+        rig.bytes(2).write(0, &[2; 4096]).await.unwrap();
+        rig.faults.inject(Fault::always(OperationKind::Flush, IoError::Medium));
+        rig.bytes(1).write(MIB, &[4; 4096]).await.unwrap();
+        rig.bytes(1).flush().await.unwrap();
+        rig.until(|report| report.pools[0].disks[1].health == DiskHealth::Faulted).await;
+        rig.faults.clear();
+        rig.until_sound(2).await;
+        rig.bytes(2).write_durably(8 * MIB, &[5; 4096]).await.unwrap();
+    });
+}
+
+#[test]
+fn a_pool_that_met_a_read_error_at_its_import_is_imported_again() {
+    run(55, async |handle| {
+        let mut rig = Rig::new(handle, Duration::ZERO).await;
+        rig.agent.prepare_for_shutdown().await;
+        let lead = rig.node.disks.borrow()["/a"].clone().unwrap();
+        let page = page_of_volume(&rig.handle, &*lead, volume_id(1)).await / 512;
+        let lead = FaultyDevice::new(lead);
+        let faults = Arc::clone(lead.faults());
+        faults.inject(Fault {
+            range: Lba(page)..Lba(page + 1),
+            ..Fault::always(OperationKind::Read, IoError::Medium)
+        });
+        rig.node.disks.borrow_mut().insert("/a".into(), Ok(Arc::new(lead)));
+        rig.restart().await;
+        rig.until(|report| pool_reason(report) == Some(Reason::PoolReadOnly)).await;
+        faults.clear();
+        rig.until_sound(2).await;
+        rig.bytes(1).write_durably(MIB, &[1; 4096]).await.unwrap();
+    });
+}
+
+#[test]
+fn a_member_that_is_left_out_is_emptied_even_across_a_restart() {
+    run(54, async |handle| {
+        let mut rig = Rig::new(handle, Duration::from_millis(150)).await;
+        for mib in 1..7 {
+            rig.bytes(2).write_durably(mib * MIB, &vec![6; 1 << 20]).await.unwrap();
+            rig.bytes(1).write_durably(mib * MIB, &vec![7; 1 << 20]).await.unwrap();
+        }
+        rig.agent.apply(rig.listing(3, &["/a"])).await.unwrap();
+        let report = rig.until(|report| pool_reason(report) == Some(Reason::DiskNotNamed)).await;
+        assert!(report.pools[0].problem.as_ref().unwrap().message.contains("have room for"), "{report:?}");
+
+        rig.bytes(1).unmap(MIB, 6 * MIB).await.unwrap();
+        rig.until(|report| pool_reason(report) == Some(Reason::DiskLeaving)).await;
+        rig.restart().await;
+        rig.until(|report| pool_reason(report) == Some(Reason::DiskLeaving)).await;
+        let is_gone = |report: &NodeReport| {
+            assert!(!matches!(health_of(report, 2), VolumeHealth::Faulted(_)), "{report:?}");
+            report.pools[0].disks.len() == 1
+        };
+        rig.until(is_gone).await;
+        rig.until_sound(1).await;
+        assert_eq!(rig.bytes(2).read(6 * MIB, 4096).await.unwrap(), [6; 4096]);
+        let former = named("/b", &rig.node.disks.borrow()["/b"].clone().unwrap());
+        assert_eq!(examine(&rig.handle, &former).await.unwrap(), DiskContent::Blank);
+    });
+}
