@@ -82,7 +82,7 @@ impl<'a> Search<'a> {
         for found in 1..self.spec.replicas {
             match self.next(None, &chosen) {
                 Ok(placement) => chosen.push(placement),
-                Err(_) if found >= self.least_replicas() && self.may_add_later(&chosen) => break,
+                Err(_) if u32::from(found) >= self.least_replicas() && self.may_add_later(&chosen) => break,
                 Err(no_fit) => {
                     return Err(
                         ReplicaRefusal::TooFewNodes { wanted: self.spec.replicas, found, no_fit }.into()
@@ -125,9 +125,11 @@ impl<'a> Search<'a> {
         Ok((first, is_asked))
     }
 
-    /// Returns the fewest replicas with which the volume may begin: a majority of a stated count.
-    fn least_replicas(&self) -> u8 {
-        if self.is_default || self.source.is_some() { 1 } else { self.spec.replicas / 2 + 1 }
+    /// Returns the fewest replicas with which the volume may begin: a majority of a stated count, and enough
+    /// to take writes. A restored volume must begin on the holders of its snapshot, however few they are.
+    fn least_replicas(&self) -> u32 {
+        let majority = if self.is_default { 1 } else { u32::from(self.spec.replicas) / 2 + 1 };
+        if self.source.is_some() { 1 } else { majority.max(self.spec.policy().in_sync_min()) }
     }
 
     /// Returns true if a further replica lacks only a node or its snapshot, and not room. Without this rule,

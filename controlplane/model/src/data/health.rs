@@ -2,7 +2,7 @@
 
 use super::{
     AnaState, Data, DatasetRef, Lifecycle, Need, PathObserved, Replica, Replication, Snapshot, Stage, Volume,
-    VolumeHealth, VolumeObserved, VolumeState, socket,
+    VolumeHealth, VolumeObserved, VolumeSpec, VolumeState, socket,
 };
 use crate::ids::{Epoch, NodeName, VolumeId};
 use crate::nodes::{Node, Nodes, Placement, Problem, ProblemReason};
@@ -247,20 +247,15 @@ fn volume_state(volume: &Volume, replication: &Replication) -> VolumeState {
             format!("node {} is taking over as the target", target.node()),
         );
     }
-    let least = volume.spec.policy().in_sync_min() as usize;
-    match shortage(replication, volume.spec.replicas) {
-        Some(Problem { message, .. }) if !replication.suffices(Need::Redundancy(least), |_| true) => {
-            let message = format!("writes wait, because minInSync is {least}: {message}");
-            VolumeState::Degraded { reason: ProblemReason::BelowMinInSync, message }
-        }
+    match shortage(replication, &volume.spec) {
         Some(Problem { reason, message }) => VolumeState::Degraded { reason, message },
         None => VolumeState::Online,
     }
 }
 
 /// Reason why fewer replicas are in sync than are wanted.
-fn shortage(replication: &Replication, wanted: u8) -> Option<Problem> {
-    let in_sync = replication.online_members().count();
+fn shortage(replication: &Replication, spec: &VolumeSpec) -> Option<Problem> {
+    let (in_sync, wanted) = (replication.online_members().count(), spec.replicas);
     if replication.suffices(Need::Redundancy(wanted.into()), |_| true) {
         return None;
     }
@@ -276,7 +271,15 @@ fn shortage(replication: &Replication, wanted: u8) -> Option<Problem> {
         Some(problem) => (ProblemReason::ReplicaMissing, problem.message.clone()),
         None => (ProblemReason::ReplicaMissing, "a replica is being placed".to_owned()),
     };
-    Some(Problem::new(reason, format!("{in_sync} of {wanted} replicas are in sync ({detail})")))
+    let message = format!("{in_sync} of {wanted} replicas are in sync ({detail})");
+    let least = spec.policy().in_sync_min() as usize;
+    Some(match replication.suffices(Need::Redundancy(least), |_| true) {
+        true => Problem::new(reason, message),
+        false => Problem::new(
+            ProblemReason::BelowMinInSync,
+            format!("writes wait, because minInSync is {least}: {message}"),
+        ),
+    })
 }
 
 /// Describes replicas that do not serve.

@@ -8,7 +8,7 @@ use super::{RECHECK_DELAY, Review, Step};
 use crate::compose::new_id;
 use crate::data::{Lifecycle, Need, Replica, ReplicaPolicy, Stage, Volume, VolumeHealth};
 use crate::ids::{Bytes, Epoch, NodeName, PoolName, RunningTime};
-use crate::nodes::{Demand, NoFit, Placement, Problem, ProblemReason, Selector};
+use crate::nodes::{Demand, NoFit, Node, Placement, Problem, ProblemReason, Selector};
 use crate::placement::{Request, Spread};
 use basalt_clock::planted;
 use basalt_desired::{IntegrityReport, ReplicaRole};
@@ -199,7 +199,7 @@ impl Review<'_> {
         let is_redundant = self.is_fully_redundant(goal, retained) || is_early;
         let making_way =
             replication.replicas.iter().find(|replica| self.makes_way(replica, goal.count)).map(|one| one.id);
-        let making_way = making_way.or_else(|| self.bloated_replica(goal));
+        let making_way = making_way.or_else(|| self.blocking_replica(goal));
         let is_surplus = |replica: &Replica| {
             (is_redundant && !retained.contains(&replica.id)) || making_way == Some(replica.id)
         };
@@ -297,6 +297,19 @@ impl Review<'_> {
         open: impl Fn(&NodeName, &PoolName) -> bool,
     ) -> Result<Placement, NoFit> {
         let (state, id) = (self.state, self.id);
+        let is_open = |node: &NodeName, pool: &PoolName| !state.has_copy(node, id) && open(node, pool);
+        self.search_on(state.nodes().values(), goal, spread, is_open)
+    }
+
+    /// Searches among the pools of these nodes that `open` accepts.
+    pub(super) fn search_on<'n>(
+        &mut self,
+        nodes: impl IntoIterator<Item = &'n Node>,
+        goal: &Goal<'_>,
+        spread: &Spread<'_>,
+        open: impl Fn(&NodeName, &PoolName) -> bool,
+    ) -> Result<Placement, NoFit> {
+        let (state, id) = (self.state, self.id);
         let (size, origin, planned_copies) =
             (state.pools().copy_size(id), self.origin(), &self.batch.planned_copies);
         let request = Request {
@@ -311,7 +324,7 @@ impl Review<'_> {
             displaces_bases: false,
             replicas: 1 + state.data.snapshot_ids_of(id).count(),
         };
-        request.place(state.pools(), |node, pool| !state.has_copy(node, id) && open(node, pool))
+        request.place_on(state.pools(), nodes, open)
     }
 
     /// Returns the space demand of a new replica together with the snapshots that follow it.

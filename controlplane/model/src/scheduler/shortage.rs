@@ -8,7 +8,9 @@ use super::timers::Condition;
 use super::{Review, Step};
 use crate::command::FeatureLevel;
 use crate::data::{Need, Replica, Volume, VolumeHealth};
+use crate::ids::{NodeName, PoolName};
 use crate::nodes::ProblemReason;
+use crate::placement::Spread;
 use basalt_desired::ReplicaRole;
 use basalt_ids::ReplicaId;
 use std::time::Duration;
@@ -44,23 +46,26 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Returns a stale replica that is to be deleted without a successor, so that its pool can take a new one.
-    /// Trims do not reach it, so it may be what keeps the pool too full for its own rebuild.
-    pub(super) fn bloated_replica(&mut self, goal: &Goal<'_>) -> Option<ReplicaId> {
-        let set = self.replication;
+    /// Returns a stale replica that is to be deleted first, because only its own node can take its successor.
+    /// Either another pool there has room, or the replica keeps its own pool too full: trims do not reach it.
+    pub(super) fn blocking_replica(&mut self, goal: &Goal<'_>) -> Option<ReplicaId> {
+        let (state, set) = (self.state, self.replication);
         set.misplaced.as_ref().filter(|problem| problem.reason == ProblemReason::NoPoolFits)?;
-        let needed = self.state.volumes().get(&self.id).map(Volume::thin_data)?;
-        let bloated = set.replicas.iter().find(|replica| {
-            let mapped = replica.internal.observed.as_ref().and_then(|seen| seen.allocated);
+        let stale = set.replicas.iter().find(|replica| {
             replica.role == ReplicaRole::OutOfSync
-                && replica.is_online()
+                && self.is_available(replica)
                 && self.has_writable_pool(replica)
                 && !self.has_room(replica, goal.demand)
-                && mapped > Some(needed)
+                && set.suffices(Need::Redundancy(2), |member| self.is_available(member))
         })?;
+        let spread = Spread::of(&state.nodes, goal.spread_label, set.members().map(|it| &it.placement));
+        let is_other = |_: &NodeName, pool: &PoolName| *pool != stale.placement.pool;
+        let has_other_pool = self.search_on(state.nodes.get(stale.node()), goal, &spread, is_other).is_ok();
+        let mapped = stale.internal.observed.as_ref().and_then(|seen| seen.allocated);
+        let is_bloated = mapped > state.volumes().get(&self.id).map(Volume::thin_data);
         let timeout = Duration::from_millis(goal.replace_after.0);
-        (set.suffices(Need::Redundancy(2), |member| self.is_available(member))
-            && self.notes.timers.lasted(Condition::PoolNearFull(bloated.id), timeout))
-        .then_some(bloated.id)
+        (has_other_pool
+            || (is_bloated && self.notes.timers.lasted(Condition::PoolNearFull(stale.id), timeout)))
+        .then_some(stale.id)
     }
 }

@@ -325,9 +325,13 @@ impl Volume {
         let was_stale = |copy: &Replica| {
             !copy.role.is_member() && oracle.last_role(self.id, copy.id) == Some(ReplicaRole::OutOfSync)
         };
+        let frees_full_pool = |copy: &Replica| {
+            damage.full.contains(&node_number(copy.node())) && after.0.members().filter(stays).count() >= 2
+        };
         match deleted[..] {
             [] => {}
             [copy] if crowded && was_stale(copy) => mark!("excuse-stale-copy-makes-way"),
+            [copy] if was_stale(copy) && frees_full_pool(copy) => mark!("excuse-stale-copy-frees-its-pool"),
             _ => self
                 .hosts
                 .volume

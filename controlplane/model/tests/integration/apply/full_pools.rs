@@ -83,6 +83,21 @@ fn a_replica_that_was_dropped_for_space_is_replaced_at_once() {
 }
 
 #[test]
+fn another_pool_of_the_same_node_takes_the_successor_if_no_other_node_can() {
+    let mut played = serving(FeatureLevel::SUPPORTED, 3, 3);
+    let (mut spec, second): (_, PoolName) = (node_spec(false), "second".parse().unwrap());
+    let disks = vec!["/dev/second".parse().unwrap()];
+    spec.pools.insert(second.clone(), PoolSpec { disks, ..spec.pools[&pool()].clone() });
+    played.apply(Body::PutNode { name: node(2), uid: None, spec }).unwrap();
+    fill(&mut played, &[2], 0);
+    played.deviate(|_, _| {});
+    drop_replica(&mut played, 2);
+    (0..2).for_each(|_| played.pass(600));
+    assert_eq!(played.replication().on(&node(2)).unwrap().placement.pool, second);
+    assert_eq!(played.phase(), "Online");
+}
+
+#[test]
 fn a_stale_replica_makes_room_for_its_successor_only_after_trims() {
     for (mib, replicas) in [(4, vec![0, 1, 2]), (8, vec![0, 1])] {
         let mut played = serving(FeatureLevel::SUPPORTED, 3, 3);
@@ -108,6 +123,14 @@ fn a_volume_below_its_minimum_says_that_writes_wait() {
     assert_eq!(played.phase(), "Degraded BelowMinInSync");
     played.change(minimum(2)).unwrap();
     assert_eq!(played.phase(), "Degraded ReplicaUnavailable");
+}
+
+#[test]
+fn no_volume_begins_below_its_minimum() {
+    let mut played = Played::of(3);
+    played.lose(2);
+    assert!(played.create(0, replicated(3).merged(minimum(3))).is_err());
+    played.create(0, replicated(3).merged(minimum(2))).unwrap();
 }
 
 #[test]
