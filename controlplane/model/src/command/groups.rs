@@ -29,6 +29,6 @@ impl Body {
 impl ReplicaPolicy {
     /// Returns the feature level that the rules need, if they need one.
     pub(crate) fn level(&self) -> Option<FeatureLevel> {
-        (self.group.is_some() || self.pinned_node.is_some()).then_some(FeatureLevel::RELEASE_0_4)
+        (self.group.is_some() || self.pinned_node.is_some()).then_some(FeatureLevel::SPREAD_GROUPS)
     }
 }

@@ -52,6 +52,7 @@ levels! {
         MORE_POOLS: "more than 32 pools on a node",
         QUOTAS: "quotas of namespaces",
         MORE_SNAPSHOTS: "more than 65,536 snapshots",
+        SPREAD_GROUPS: "spread groups and strict locality",
         MIN_IN_SYNC: "`minInSync`",
     }
 }

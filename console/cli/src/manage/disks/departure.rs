@@ -137,8 +137,7 @@ pub(super) fn obstacle(node: &Node, pool: &PoolName) -> Option<String> {
     alone.spec.pools.retain(|name, _| name == pool);
     let notices = alone.disk_notices(&[] as &[Volume], &[] as &[Snapshot]);
     let blocked = notices.iter().find(|notice| notice.reason == ProblemReason::ReplacementBlocked);
-    let leaving =
-        seen.problem.as_ref().filter(|problem| problem.reason == ProblemReason::from("DiskLeaving"));
+    let leaving = seen.problem.as_ref().filter(|problem| problem.reason == basalt_model::Reason::DiskLeaving);
     if let Some(problem) = blocked.or(leaving) {
         return Some(problem.message.clone());
     }
