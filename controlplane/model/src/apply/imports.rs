@@ -33,7 +33,7 @@ impl Applier<'_> {
         key.into_iter().for_each(|key| self.add_key(key, request.key));
         let data = if base.is_some() { Bytes(0) } else { request.data.min(request.size) };
         let policy = VolumePolicy { checksums: demand.checksums, ..request.spec.policy().for_snapshots() };
-        let (block_size, group) = (Some(request.block_size), request.spec.replica_policy.group);
+        let (block_size, group) = (Some(request.block_size), request.spec.replica_policy.group.clone());
         let snapshot = Snapshot {
             uid,
             size: request.size,
