@@ -110,8 +110,8 @@ impl Node {
         self.evacuations.get(pool).is_some_and(|evacuation| evacuation.stage != EvacuationStage::Dismissed)
     }
 
-    /// Returns true if a disk can make its whole pool be evacuated. One that is leaving does not, and neither does
-    /// a dead member that the pool goes on without: only the replicas on it are replaced.
+    /// Returns true if a disk can make its whole pool be evacuated. One that is leaving does not, and neither
+    /// does a dead member that the pool goes on without: only the replicas on it are replaced.
     pub(crate) fn concerns_pool(&self, pool: &PoolName, disk: &DiskPath) -> bool {
         let Some((spec, seen)) = self.spec.pools.get(pool).zip(self.pool(pool)) else { return true };
         let Some(position) = spec.disks.iter().position(|listed| listed == disk) else {

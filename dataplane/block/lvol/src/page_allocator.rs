@@ -86,8 +86,8 @@ impl PageAllocator {
         put(&mut areas, disk, area);
     }
 
-    /// Closes the members with these bits, and opens all others. A closed one gives out no page, and its pages
-    /// are not counted.
+    /// Closes the members with these bits, and opens all others. A closed one gives out no page, and its
+    /// pages are not counted.
     pub(crate) fn close(&self, disks: u64) {
         let mut borrowed = self.borrowed.borrow_mut();
         if borrowed.closed != disks {

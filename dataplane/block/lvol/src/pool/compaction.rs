@@ -84,7 +84,8 @@ impl Inner {
         goes_on
     }
 
-    /// Runs one batch from an extent of a family on, while a disk is being emptied. True if it has moved data.
+    /// Runs one batch from an extent of a family on, while a disk is being emptied. True if it has moved
+    /// data.
     pub(super) async fn move_off(self: &Rc<Self>, family: VolumeId, first: u64) -> bool {
         let (free, reclaimable) = (self.state.borrow().space.free(), self.state.borrow().space.reclaimable());
         if free < EXTENT && reclaimable > 0 {

@@ -42,8 +42,8 @@ impl Pool {
         Self::import_image(handle, MetadataImage::read(handle, cluster, disks).await?).await
     }
 
-    /// Same as [`Self::import`], for a pool whose missing members are not expected back. Unflushed writes whose
-    /// journal groups depend on them are lost as in a power failure, so that the pool is writable.
+    /// Same as [`Self::import`], for a pool whose missing members are not expected back. Unflushed writes
+    /// whose journal groups depend on them are lost as in a power failure, so that the pool is writable.
     ///
     /// # Errors
     /// As for [`Self::import`].

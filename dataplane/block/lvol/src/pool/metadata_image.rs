@@ -65,8 +65,9 @@ impl MetadataImage {
         };
         let superblock = lead.superblock.clone();
         let (root, copy_damaged) = read_root(&lead.io, &superblock).await?;
-        // The root lists no disk whose addition was interrupted, and none that was removed. A disk that joined
-        // after this root was written has no lower import count, and shows that the lead is a stale copy.
+        // The root lists no disk whose addition was interrupted, and none that was removed. A disk that
+        // joined after this root was written has no lower import count, and shows that the lead is a stale
+        // copy.
         found.retain(|DiscoveredDisk { superblock: disk, .. }| {
             let listed = root.disks.iter().any(|record| record.id == disk.disk);
             let was_removed = disk.role == Role::Member

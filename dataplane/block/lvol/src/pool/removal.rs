@@ -1,8 +1,8 @@
 //! Removal of a member disk (docs/internals/disk-format.md, "A member leaves").
 //!
 //! A member leaves only once nothing is allocated on it, so a removal never loses data. A disk that works is
-//! closed to new data and emptied by batches of compaction. A dead or missing one waits until the volumes with
-//! data on it are deleted, and may come back until then. One checkpoint makes its index vacant.
+//! closed to new data and emptied by batches of compaction. A dead or missing one waits until the volumes
+//! with data on it are deleted, and may come back until then. One checkpoint makes its index vacant.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -38,8 +38,8 @@ pub enum Removal {
 }
 
 impl Pool {
-    /// Takes the removal of a member one step further, for about a second. Between the steps the disk takes no
-    /// new data, until an error or [`Self::stop_removal`]. Hosts go on meanwhile.
+    /// Takes the removal of a member one step further, for about a second. Between the steps the disk takes
+    /// no new data, until an error or [`Self::stop_removal`]. Hosts go on meanwhile.
     ///
     /// # Errors
     /// The reason why the disk stays. No data is lost, and the call can be repeated.

@@ -154,8 +154,8 @@ impl Inner {
         self.activate(id)
     }
 
-    /// Flushes the members with data of a frozen volume. A suspension could otherwise leave a snapshot without
-    /// some of its data.
+    /// Flushes the members with data of a frozen volume. A suspension could otherwise leave a snapshot
+    /// without some of its data.
     async fn flush_members_of(&self, origin: VolumeId) -> Result<(), VolumeError> {
         let disks = self.state.borrow_mut().ready_mut(origin).map_or(0, |data| data.disks & !1);
         self.flush_chosen(disks).await.map_err(|failed| failed.fault)?;

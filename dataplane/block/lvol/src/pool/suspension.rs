@@ -1,9 +1,9 @@
-//! Suspension: the pool goes on without a member disk that has failed (docs/internals/disk-format.md, "A member
-//! fails").
+//! Suspension: the pool goes on without a member disk that has failed (docs/internals/disk-format.md, "A
+//! member fails").
 //!
 //! A commit flushes all disks, so one dead member would stop all volumes. A checkpoint that fails only on
-//! members therefore *suspends* them, and is captured again. Until the next import a suspended disk gets no new
-//! data, no page and no flush of the pool. Requests of the volumes on it still go to it.
+//! members therefore *suspends* them, and is captured again. Until the next import a suspended disk gets no
+//! new data, no page and no flush of the pool. Requests of the volumes on it still go to it.
 //!
 //! # Why it is safe
 //!
@@ -89,8 +89,8 @@ impl Inner {
         flushed
     }
 
-    /// Suspends members, unless that would give up acknowledged writes which a disk may still have. The caller
-    /// holds the locks of checkpoints and of the journal until the next checkpoint is durable.
+    /// Suspends members, unless that would give up acknowledged writes which a disk may still have. The
+    /// caller holds the locks of checkpoints and of the journal until the next checkpoint is durable.
     pub(super) async fn suspend(&self, disks: u64) -> bool {
         let written = self.state.borrow().journal.reached(Until::Written);
         for index in indexes(disks) {
@@ -133,8 +133,8 @@ impl Inner {
         self.pages.close(closed);
     }
 
-    /// Lets the next checkpoint write the pages that lie on closed disks anew, from memory. False if they have
-    /// none.
+    /// Lets the next checkpoint write the pages that lie on closed disks anew, from memory. False if they
+    /// have none.
     pub(super) fn rewrite_pages(&self, disks: u64) -> bool {
         if !indexes(disks).any(|disk| self.pages.is_used(disk)) {
             return false;
@@ -169,7 +169,8 @@ impl Inner {
 }
 
 impl State {
-    /// Logs the changes of a grant whose data is in the write caches of members. Call it after the map change.
+    /// Logs the changes of a grant whose data is in the write caches of members. Call it after the map
+    /// change.
     pub(super) fn note_unflushed(&mut self, open: &OpenGrant) {
         let (change, volume, extent) = (self.journal.last(), open.volume, open.extent);
         for granted in open.chunks.iter().filter(|granted| granted.before != granted.after) {

@@ -106,8 +106,8 @@ impl Rig {
         self.images.iter().map(|image| in_life(image.to_vec(), 1) as _).collect()
     }
 
-    /// Runs `work`, and checks a state that a power failure may leave at each step of the disks. `check` is told
-    /// whether the work had ended.
+    /// Runs `work`, and checks a state that a power failure may leave at each step of the disks. `check` is
+    /// told whether the work had ended.
     async fn crashing(&self, work: impl Future<Output = ()>, check: impl AsyncFn(Disks, bool)) {
         let (points, recordings) = (Rc::new(RefCell::new(Vec::new())), self.recordings.clone());
         let (handle, noted) = (self.handle.clone(), Rc::downgrade(&points));

@@ -178,8 +178,8 @@ impl PoolEntry {
             || self.needs_import(wanted))
     }
 
-    /// True if a new import would take a suspended disk back, release a former one, or make the pool writable.
-    /// It would also forget a failed flush.
+    /// True if a new import would take a suspended disk back, release a former one, or make the pool
+    /// writable. It would also forget a failed flush.
     fn needs_import(&self, wanted: &DesiredPool) -> bool {
         let gives_up = wanted.may_shrink
             && self.lacks_disk

@@ -2,9 +2,9 @@
 //! member").
 //!
 //! A member *departs* once it is no longer listed and the pool runs on all listed disks. One that works is
-//! emptied. The volumes with data on a dead one are reported as lost, so that the control plane replaces their
-//! replicas, and the disk leaves with the last of them. The node itself gives up no volume, so listing the disk
-//! again ends its departure.
+//! emptied. The volumes with data on a dead one are reported as lost, so that the control plane replaces
+//! their replicas, and the disk leaves with the last of them. The node itself gives up no volume, so listing
+//! the disk again ends its departure.
 
 use basalt_bdev::AsyncChannel;
 use basalt_desired::{DesiredNode, DesiredPool, DiskHealth, DiskReport, Problem, Reason};
@@ -189,8 +189,8 @@ impl Pools {
         (devices, reports, readable)
     }
 
-    /// Leaves out the listed disks that fail, so that a dead member does not keep the pool closed, and adds the
-    /// members that are no longer listed. Returns the paths of those that were left out and can be read.
+    /// Leaves out the listed disks that fail, so that a dead member does not keep the pool closed, and adds
+    /// the members that are no longer listed. Returns the paths of those that were left out and can be read.
     async fn choose_disks(
         &self,
         wanted: &DesiredPool,

@@ -243,8 +243,8 @@ impl Pools {
         Ok((pool, unallocated.or(unswitched)))
     }
 
-    /// Reconciles the cache of an open pool, adds and removes disks, preallocates its metadata, and switches it
-    /// to new features. Fails with one of the problems.
+    /// Reconciles the cache of an open pool, adds and removes disks, preallocates its metadata, and switches
+    /// it to new features. Fails with one of the problems.
     pub(crate) async fn grow(
         &self,
         pool: &PoolClient,

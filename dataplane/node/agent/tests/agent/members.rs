@@ -17,8 +17,8 @@ use basalt_reactor::Handle;
 use crate::node::{Node, eventually, health_of, on_disks, pool_reason, settled, tombstone, wanted};
 use crate::support::{Bytes, MIB, in_life, named, page_of_volume, run, volume_id};
 
-/// Node whose pool has volume 1 on `/a` and volume 2 on `/b`, with the blank disk `/new`. The first page of each
-/// volume holds its number.
+/// Node whose pool has volume 1 on `/a` and volume 2 on `/b`, with the blank disk `/new`. The first page of
+/// each volume holds its number.
 struct Rig {
     handle: Handle,
     node: Rc<Node>,

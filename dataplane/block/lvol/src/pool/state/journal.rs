@@ -150,7 +150,8 @@ impl Journal {
     }
 
     /// Begins the current journal again, for a checkpoint that is captured anew with all of its groups. No
-    /// group may be written until that is durable, because the last durable checkpoint still needs the old ones.
+    /// group may be written until that is durable, because the last durable checkpoint still needs the old
+    /// ones.
     pub(crate) fn restart(&mut self) {
         self.position = Position { used: 0, first: self.position.sequence, ..self.position };
         self.unflushed_disks = 0;
