@@ -1,7 +1,7 @@
 //! Import: takes an existing pool into service.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,11 +19,11 @@ use super::salvaged_pages::RetainedPages;
 use super::state::{Checkpoints, Journal, Members, Position, Space};
 use super::{Inner, Pool, State, Volume, metadata_server};
 use crate::disk::PoolDisk;
-use crate::error::ImportError;
+use crate::error::{ImportError, VolumeError};
 use crate::extent_allocator::ExtentAllocator;
 use crate::extent_map::Seen;
 use crate::group_commit::GroupCommitLock;
-use crate::id::ClusterId;
+use crate::id::{ClusterId, VolumeId};
 use crate::layout::{AllocationBitmap, ChunkSet, DiskLayout, DiskRecord, JournalRecord, Role, Superblock};
 use crate::metadata_client::metadata_queue;
 use crate::pool_shared::{MappedDisk, PoolShared};
@@ -39,7 +39,7 @@ impl Pool {
         cluster: ClusterId,
         disks: Vec<PoolDisk>,
     ) -> Result<Self, ImportError> {
-        Self::import_image(handle, MetadataImage::read(handle, cluster, disks).await?).await
+        Self::import_image(handle, MetadataImage::read(handle, cluster, disks).await?, BTreeSet::new()).await
     }
 
     /// Same as [`Self::import`], for a pool whose missing members are not expected back. Unflushed writes
@@ -53,20 +53,32 @@ impl Pool {
         disks: Vec<PoolDisk>,
     ) -> Result<Self, ImportError> {
         let mut image = MetadataImage::read(handle, cluster, disks).await?;
-        // A pool that stays read-only keeps the groups, so their volumes stay isolated.
-        let undecided = std::mem::take(&mut image.replay.undecided);
-        if image.read_only().is_some() {
-            image.replay.undecided = undecided;
+        // A pool that stays read-only keeps the groups, so their volumes stay isolated. So does one that was
+        // given an old copy of a member, because nobody has given the real one up.
+        let mut shortened = std::mem::take(&mut image.replay.undecided);
+        if image.read_only().is_some() || !image.stale_disks().is_empty() {
+            image.replay.undecided = std::mem::take(&mut shortened);
         }
-        Self::import_image(handle, image).await
+        Self::import_image(handle, image, shortened).await
     }
 
-    async fn import_image(handle: &Handle, mut image: MetadataImage) -> Result<Self, ImportError> {
+    /// Opens the pool of an image. The volumes in `shortened` lose writes by that.
+    async fn import_image(
+        handle: &Handle,
+        mut image: MetadataImage,
+        shortened: BTreeSet<VolumeId>,
+    ) -> Result<Self, ImportError> {
         let (needs_checkpoint, is_converted) = (image.needs_checkpoint(), image.convert());
         let pool = assemble(image, handle);
         pool.inner.start_log().await;
         if pool.inner.state.borrow().read_only.is_some() {
             return Ok(pool);
+        }
+        for id in shortened {
+            // With the disk back, the old boot id would vouch for the lost writes.
+            if let Err(VolumeError::Disk(fault)) = pool.erase_boot_id(id).await {
+                return Err(fault.into());
+            }
         }
         pool.inner.complete_members().await?;
         let counted = pool.inner.count_import();

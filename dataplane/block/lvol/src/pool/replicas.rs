@@ -201,7 +201,9 @@ impl Pool {
         let Some(pages) = self.inner.record_pages(id) else { return Ok(()) };
         let stored = pages.stored.borrow().clone();
         let forbidden = self.inner.check_writable().is_err_and(|reason| !reason.is_resumable());
-        if forbidden || stored.boot.is_none() || stored.boot == self.boot_id() {
+        let device = self.inner.state.borrow_mut().ready_mut(id).and_then(|data| data.device.clone());
+        let current = device.map_or_else(|| self.boot_id(), |device| self.boot_id_of(&device));
+        if forbidden || stored.boot.is_none() || stored.boot == current {
             return Ok(());
         }
         self.inner.write_record(&pages, StoredRecord { boot: None, ..stored }, false).await

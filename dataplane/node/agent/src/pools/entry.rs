@@ -52,6 +52,8 @@ pub(super) struct PoolEntry {
     pub(super) lacks_disk: bool,
     /// True once that member was left out of the list.
     pub(super) has_left_out: bool,
+    /// First opening that found a disk in use which was listed before.
+    pub(super) former_busy_since: Option<basalt_clock::Instant>,
     /// Bits of the members that it was told to avoid.
     pub(super) avoided: u64,
     /// True between the steps that empty a member.

@@ -6,6 +6,8 @@
 //! their replicas, and the disk leaves with the last of them. The node itself gives up no volume, so listing
 //! the disk again ends its departure.
 
+use std::time::Duration;
+
 use basalt_bdev::AsyncChannel;
 use basalt_desired::{DesiredNode, DesiredPool, DiskHealth, DiskReport, Problem, Reason};
 use basalt_ids::VolumeId;
@@ -22,6 +24,20 @@ use super::entry::{PoolEntry, is_listed, needs_resumption};
 use super::open::{open_disk, open_disks};
 use super::open_error::OpenError;
 use crate::ports::DiskBinding;
+
+/// Time for which a pool waits for a departing member that another process holds.
+const BUSY_WAIT: Duration = Duration::from_secs(60);
+
+/// Disks with which a pool is to open.
+pub(super) struct Gathered {
+    pub(super) devices: Vec<PoolDisk>,
+    /// Report for each listed disk.
+    pub(super) reports: Vec<DiskReport>,
+    /// Paths that can be read.
+    pub(super) readable: Vec<String>,
+    /// True if a path that was listed before is in use: by another process, or under a listed path.
+    pub(super) is_former_busy: bool,
+}
 
 /// Member that is to leave its pool.
 pub(super) struct Departure {
@@ -174,58 +190,64 @@ impl Pools {
         result
     }
 
-    /// Opens the disks of a pool. Returns them, a report for each listed one, and the paths that can be read.
-    pub(super) async fn gather_disks(
-        &self,
-        wanted: &DesiredPool,
-        binding: &DiskBinding,
-    ) -> (Vec<PoolDisk>, Vec<DiskReport>, Vec<String>) {
-        let (mut devices, mut reports) = open_disks(&*self.disks, wanted, binding).await;
-        let mut readable = match wanted.may_shrink && wanted.id.is_some() {
-            true => self.choose_disks(wanted, binding, &mut devices, &mut reports).await,
-            false => Vec::new(),
-        };
-        readable.extend(devices.iter().map(|disk| disk.name.clone()));
-        (devices, reports, readable)
+    /// Opens the disks of a pool: the listed ones, and the members that are no longer listed.
+    pub(super) async fn gather_disks(&self, wanted: &DesiredPool, binding: &DiskBinding) -> Gathered {
+        let (devices, reports) = open_disks(&*self.disks, wanted, binding).await;
+        let mut gathered = Gathered { devices, reports, readable: Vec::new(), is_former_busy: false };
+        if wanted.may_shrink && wanted.id.is_some() {
+            self.choose_disks(wanted, binding, &mut gathered).await;
+        }
+        gathered.readable.extend(gathered.devices.iter().map(|disk| disk.name.clone()));
+        gathered
     }
 
-    /// Leaves out the listed disks that fail, so that a dead member does not keep the pool closed, and adds
-    /// the members that are no longer listed. Returns the paths of those that were left out and can be read.
-    async fn choose_disks(
-        &self,
-        wanted: &DesiredPool,
-        binding: &DiskBinding,
-        devices: &mut Vec<PoolDisk>,
-        reports: &mut [DiskReport],
-    ) -> Vec<String> {
-        let (mut own, mut failing) = (Vec::new(), Vec::new());
-        for disk in devices.iter() {
+    /// Adds the disks of the pool that are no longer listed, and leaves out the listed ones that fail, so that a
+    /// dead member does not keep the pool closed.
+    async fn choose_disks(&self, wanted: &DesiredPool, binding: &DiskBinding, gathered: &mut Gathered) {
+        let (mut own, mut failing, mut former) = (Vec::new(), Vec::new(), Vec::new());
+        for disk in &gathered.devices {
             match label_of(&self.handle, disk, wanted).await {
                 Ok(label) => own.extend(label),
                 Err(fault) => failing.push(fault),
             }
         }
-        if !own.iter().any(|label| label.role == Role::Lead) {
-            return Vec::new();
-        }
-        devices.retain(|disk| failing.iter().all(|(fault, _)| fault.disk != disk.name));
-        for (fault, _) in &failing {
-            for report in reports.iter_mut().filter(|report| report.path == fault.disk) {
-                let problem = OpenError::of_fault(fault.clone()).problem;
-                (report.health, report.problem) = (DiskHealth::Faulted, Some(problem));
-            }
-        }
         for path in &wanted.former {
-            if let (Some(disk), _) = open_disk(&*self.disks, path, true, binding).await
+            let (disk, report) = open_disk(&*self.disks, path, true, binding).await;
+            gathered.is_former_busy |= report.problem.is_some_and(|it| it.reason == Reason::DiskInUse);
+            // The control plane takes the first listed disk for the lead, and so may let the real one go.
+            if let Some(disk) = disk
                 && let Ok(Some(label)) = label_of(&self.handle, &disk, wanted).await
-                && label.role == Role::Member
+                && (label.role == Role::Member || (label.role == Role::Lead && wanted.renewal.is_none()))
                 && own.iter().all(|other| other.disk != label.disk)
             {
                 own.push(label);
-                devices.push(disk);
+                former.push(disk);
             }
         }
-        failing.into_iter().filter_map(|(fault, is_readable)| is_readable.then_some(fault.disk)).collect()
+        if !own.iter().any(|label| label.role == Role::Lead) {
+            return;
+        }
+        gathered.devices.retain(|disk| failing.iter().all(|(fault, _)| fault.disk != disk.name));
+        gathered.devices.extend(former);
+        for (fault, is_readable) in failing {
+            for report in gathered.reports.iter_mut().filter(|report| report.path == fault.disk) {
+                let problem = OpenError::of_fault(fault.clone()).problem;
+                (report.health, report.problem) = (DiskHealth::Faulted, Some(problem));
+            }
+            gathered.readable.extend(is_readable.then_some(fault.disk));
+        }
+    }
+
+    /// Refuses, for a time, a pool that lacks a member while a disk that it has listed before is in use. The
+    /// requests of a killed daemon hold a disk for a moment, and a missing member would depart as a dead one.
+    pub(super) fn await_former(&self, name: &str, pool: PoolClient) -> Result<PoolClient, OpenError> {
+        let now = self.handle.now();
+        let since = self.update(name, |entry| *entry.former_busy_since.get_or_insert(now));
+        if now < since + BUSY_WAIT && pool.disks().iter().any(DiskStatus::is_missing) {
+            let problem = Problem::new(Reason::DiskInUse, "a disk that is leaving the pool is still in use");
+            return Err(OpenError::of(problem));
+        }
+        Ok(pool)
     }
 }
 

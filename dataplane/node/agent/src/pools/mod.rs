@@ -47,6 +47,7 @@ pub use self::cache::{OfflineDisks, OfflineError, cache_settings};
 use self::disk_health::{DiskWatch, POLL_INTERVAL, PROBE_INTERVAL, add_nvme, probe};
 use self::entry::PoolEntry;
 pub(crate) use self::entry::needs_resumption;
+use self::members::Gathered;
 use self::open::{Opening, open_disk, open_pool};
 use self::open_error::OpenError;
 use self::shares::Shares;
@@ -185,35 +186,38 @@ impl Pools {
         }
         let (handle, owner) = (&self.handle, &self.shares.borrow_mut().assign_owner(name));
         let binding = DiskBinding::new(desired, wanted.driver);
-        let (devices, mut reports, offered) = self.gather_disks(wanted, &binding).await;
+        let Gathered { devices, mut reports, readable: offered, is_former_busy } =
+            self.gather_disks(wanted, &binding).await;
         let is_early = self.entry(name).is_some_and(|entry| entry.awaits_claim(&reports));
         let watch = |disk: &PoolDisk| DiskWatch::new(disk.name.clone(), Arc::clone(&disk.device));
         let mut watches: Vec<DiskWatch> = devices.iter().map(watch).collect();
         let missing = reports.iter().find_map(|report| report.problem.clone());
         let blank = renewal::blank_disks(&self.handle, wanted, &devices).await;
         let opener = &*self.disks;
-        let opening = Opening { handle, owner, opener, cache: &cache, wanted, desired, blank: &blank };
+        let opening =
+            Opening { handle, owner, opener, cache: &cache, wanted, desired, blank: &blank, is_former_busy };
         let opened = match &missing {
             // A new pool is never created from only some of its disks.
             Some(problem) if wanted.id.is_none() || is_early => Err(OpenError::of(problem.clone())),
             _ => open_pool(&opening, devices).await.and_then(|pool| self.check_unique(name, pool)),
         };
-        let pool = match opened {
-            Ok(pool) => pool,
-            Err(error) => {
-                for report in reports.iter_mut().filter(|report| error.disks.contains(&report.path)) {
-                    (report.health, report.problem) = (DiskHealth::Faulted, Some(error.problem.clone()));
+        let pool =
+            match opened.and_then(|it| if is_former_busy { self.await_former(name, it) } else { Ok(it) }) {
+                Ok(pool) => pool,
+                Err(error) => {
+                    for report in reports.iter_mut().filter(|report| error.disks.contains(&report.path)) {
+                        (report.health, report.problem) = (DiskHealth::Faulted, Some(error.problem.clone()));
+                    }
+                    reports
+                        .iter_mut()
+                        .filter(|report| blank.contains(&report.path))
+                        .for_each(renewal::mark_blank);
+                    let refuses = renewal::verdict(&error.problem);
+                    self.update(name, |entry| (entry.disks, entry.refuses_renewal) = (reports, refuses));
+                    self.update(name, |entry| entry.foreign_id = error.foreign_id);
+                    return Err(error.explain(missing, &wanted.former));
                 }
-                reports
-                    .iter_mut()
-                    .filter(|report| blank.contains(&report.path))
-                    .for_each(renewal::mark_blank);
-                let refuses = renewal::verdict(&error.problem);
-                self.update(name, |entry| (entry.disks, entry.refuses_renewal) = (reports, refuses));
-                self.update(name, |entry| entry.foreign_id = error.foreign_id);
-                return Err(error.explain(missing, &wanted.former));
-            }
-        };
+            };
         // Disks that the pool does not know yet are added by the next job.
         let names: Vec<_> = pool.disks().into_iter().filter_map(|disk| disk.name).collect();
         watches.retain(|watch| names.iter().any(|name| name == watch.path()));

@@ -86,6 +86,8 @@ pub(super) struct Opening<'a> {
     pub(super) desired: &'a DesiredNode,
     /// Paths of the blank disks that are listed in place of others.
     pub(super) blank: &'a [String],
+    /// True if a path that was listed before is in use, and so may lead to a member.
+    pub(super) is_former_busy: bool,
 }
 
 /// Imports or creates a pool on disks that are open.
@@ -116,7 +118,8 @@ async fn import(
     let (cluster, disks) = (desired.cluster, own_disks(id, devices, found));
     let is_known =
         |path: &String| opening.blank.contains(path) || disks.iter().any(|disk| disk.name == *path);
-    let gives_up = wanted.may_shrink && wanted.disks.iter().all(|disk| is_known(&disk.path));
+    let gives_up =
+        wanted.may_shrink && !opening.is_former_busy && wanted.disks.iter().all(|disk| is_known(&disk.path));
     let import = async move |owner: Handle| match gives_up {
         true => Pool::import_without_missing(&owner, cluster, disks).await,
         false => Pool::import(&owner, cluster, disks).await,

@@ -50,6 +50,8 @@ struct Batch<'a> {
     allocated: RefCell<BTreeMap<u64, Vec<ChunkSet>>>,
     /// First extent that is left to the next batch.
     rest: Option<u64>,
+    /// Bits of the disks that were suspended at the start. A later suspension may undo what a plan rests on.
+    suspended: u64,
 }
 
 impl Inner {
@@ -64,8 +66,9 @@ impl Inner {
             return self.state.borrow_mut().compaction.put_back(site);
         };
         let family = Family::of(&self.state.borrow(), site.family);
+        let (allocated, suspended) = (RefCell::default(), self.shared.suspended());
         let mut batch =
-            Batch { pool: self, site, family, plans: Vec::new(), allocated: RefCell::default(), rest: None };
+            Batch { pool: self, site, family, plans: Vec::new(), allocated, rest: None, suspended };
         batch.lock().await;
         let moved = if batch.plans.is_empty() { Ok(()) } else { batch.run().await };
         batch.end(moved.is_ok());
@@ -315,7 +318,9 @@ impl Batch<'_> {
 
     /// Returns whether the plans still hold.
     fn is_current(&self, state: &State) -> bool {
-        state.read_only.is_none() && Family::of(state, self.site.family) == self.family
+        state.read_only.is_none()
+            && self.suspended == self.pool.shared.suspended()
+            && Family::of(state, self.site.family) == self.family
     }
 
     /// Makes sure that the next checkpoint has room for the switch of these plans.
@@ -326,8 +331,8 @@ impl Batch<'_> {
 
     /// Checks that the maps can switch now, and leaves the destinations to them.
     fn begin_switch(&self, state: &mut State) -> Result<(), IoError> {
-        // The flush of the copies has left out a disk that was suspended meanwhile.
-        let is_unflushed = self.plans.iter().any(|plan| plan.touches(self.pool.shared.suspended()));
+        // The flush of the copies has left out the disks that are suspended.
+        let is_unflushed = self.plans.iter().any(|plan| plan.touches(self.suspended));
         if is_unflushed || !self.is_current(state) || !self.make_room(state, &self.plans) {
             return Err(IoError::Aborted);
         }
