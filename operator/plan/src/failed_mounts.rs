@@ -14,7 +14,7 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 use crate::condition_reason::ConditionReason;
 use crate::dead_nodes::{ClaimName, claims, grace_seconds, has_controller};
-use crate::replicas::REACHED;
+use crate::replicas::{REACHED, REDUNDANT};
 use crate::volume_status::ROOM;
 
 /// Condition that is present, and `False`, while an attached node reports failed mounts.
@@ -60,6 +60,8 @@ pub fn is_sound(volume: &Volume, node: &str) -> bool {
     let is_attached =
         status.attachments.iter().any(|it| it.node == node && it.state == AttachmentState::Attached);
     is_ready
+        && condition(REDUNDANT)
+            .is_none_or(|it| it.reason != basalt_model::ProblemReason::BelowMinInSync.as_str())
         && [ROOM, REACHED].into_iter().filter_map(condition).all(|it| it.status == "True")
         && (is_attached || volume.is_shared())
 }

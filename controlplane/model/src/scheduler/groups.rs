@@ -80,7 +80,10 @@ pub(super) fn is_due_to_move(state: &State, volume: &Volume, timers: &mut Timers
         crowd.on(&node.name) < crowd.beside()
             && node.liveness.is_live()
             && !state.cordons().contains_key(&node.name)
-            && node.lasting_pools().any(|(pool, spec)| volume.spec.selector.chooses(&node.name, pool, spec))
+            && node.lasting_pools().any(|(pool, spec)| {
+                let room = state.room(&Placement { node: node.name.clone(), pool: pool.clone() });
+                volume.spec.selector.chooses(&node.name, pool, spec) && room.is_some_and(|it| !it.near_full)
+            })
     };
     let better = state.nodes().values().find(is_better);
     better.is_some_and(|node| timers.lasted(Condition::Crowded(node.name.clone()), SEPARATION_DELAY))

@@ -24,7 +24,8 @@ impl<'a> Review<'a> {
         (set.suffices(Need::Serve, has_room) && !set.suffices(Need::Redundancy(2), has_room)).then_some(full)
     }
 
-    /// Returns true if a replica that is out of sync can be rebuilt, or is being created for that.
+    /// Returns true if a replica that is out of sync can be rebuilt, or is being created for that. A pool
+    /// that is nearly full might stop the rebuild before its end.
     pub(super) fn has_replacement(&self, goal: &Goal<'_>, retained: &[ReplicaId]) -> bool {
         self.replication.replicas.iter().any(|replica| {
             !replica.role.is_member()
@@ -33,6 +34,8 @@ impl<'a> Review<'a> {
                 && replica.trouble().is_none()
                 && self.responsive.contains(replica.node())
                 && self.has_room(replica, goal.demand)
+                && self.state.room(&replica.placement).is_some_and(|room| !room.near_full)
+                && !self.notes.timers.held(&Condition::Failing(replica.id))
         })
     }
 

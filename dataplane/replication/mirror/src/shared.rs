@@ -3,6 +3,7 @@
 //! Requests read atomics only. A queue keeps a copy of the [`View`], and takes its mutex only after a
 //! change. The [leases](crate::lease) are locked about once a second.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -307,11 +308,12 @@ impl Shared {
     /// Ends the sessions of replicas whose pools are full, if the volume can spare all of them. False if not.
     #[cold]
     pub(crate) fn fail_if_spare(&self, full: &[Arc<Peer>], reason: &str) -> bool {
-        let ids = full.iter().map(|peer| peer.replica).collect();
+        let ids: BTreeSet<_> = full.iter().map(|peer| peer.replica).collect();
         let is_spare = |view: &View| {
-            let indexes = full.iter().filter_map(|peer| view.index_of(peer));
-            let staying = indexes.fold(view.replica_set.readable(), |mask, index| mask & !(1 << index));
-            self.shortage.allows_drop(&ids, staying.count_ones(), view.replica_set.min_in_sync)
+            let readable =
+                indexes(view.replica_set.readable()).filter_map(|index| view.peers[index].as_ref());
+            let staying = &readable.map(|peer| peer.replica).collect::<BTreeSet<_>>() - &ids;
+            self.shortage.allows_drop(&ids, &staying, view.replica_set.min_in_sync)
         };
         // A change wakes all queues and tasks, so none is made in vain.
         if !is_spare(&self.view()) {

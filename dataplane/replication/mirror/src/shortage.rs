@@ -36,12 +36,17 @@ impl Shortage {
         state.holders = desired.snapshots.iter().map(|(_, holders)| holders.clone()).collect();
     }
 
-    /// True if the `full` replicas may be dropped while this many others stay in sync.
-    pub(crate) fn allows_drop(&self, full: &BTreeSet<ReplicaId>, staying: u32, min_in_sync: u32) -> bool {
+    /// True if the `full` replicas may be dropped while these others stay in sync.
+    pub(crate) fn allows_drop(
+        &self,
+        full: &BTreeSet<ReplicaId>,
+        staying: &BTreeSet<ReplicaId>,
+        min_in_sync: u32,
+    ) -> bool {
         let state = self.state();
-        let has_other_holder = |holders: &BTreeSet<_>| holders.is_empty() || !holders.is_subset(full);
-        staying >= min_in_sync.max(if state.has_replacement { 1 } else { 2 })
-            && state.holders.iter().all(has_other_holder)
+        let keeps_holder = |holders: &BTreeSet<_>| holders.is_disjoint(full) || !holders.is_disjoint(staying);
+        staying.len() >= min_in_sync.max(if state.has_replacement { 1 } else { 2 }) as usize
+            && state.holders.iter().all(keeps_holder)
     }
 
     /// Notes a refused write, and returns true if it may wait for room. The wait is shared by all writes: a

@@ -97,6 +97,18 @@ fn no_drop_for_space_takes_the_last_replica_a_snapshot_or_the_minimum() {
 }
 
 #[test]
+fn a_snapshot_on_a_replica_that_has_left_allows_no_drop() {
+    serving(async |rig| {
+        rig.drop_member(2).await;
+        let snapshot = (VolumeId::from_bytes([1; 16]), [ReplicaId(2), ReplicaId(3)].into());
+        rig.order(|order| (order.has_replacement, order.snapshots) = (true, vec![snapshot]));
+        fill(&rig, [3]);
+        assert_eq!(rig.persist(0..1, 2).await, Err(IoError::CapacityExceeded));
+        assert_eq!(rig.members(), [1, 3]);
+    });
+}
+
+#[test]
 fn writes_wait_below_the_minimum_and_reads_go_on() {
     serving(async |rig| {
         rig.require_in_sync(2);
