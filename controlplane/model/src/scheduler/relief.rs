@@ -42,7 +42,7 @@ impl<'a> Review<'a> {
     }
 
     /// Adds a replica to replace `to_move`, unless the moves under way free enough space. Reports a problem
-    /// if no pool has room. Writes may be waiting for a starved replica, so its replacement waits for nothing.
+    /// if no pool has room. Writes may be waiting for a starved replica, so that one is replaced at once.
     pub(super) fn relieve(&mut self, goal: &Goal<'_>, retained: &[ReplicaId], to_move: &Replica) {
         let (state, replication, from) = (self.state, self.replication, &to_move.placement);
         let leaving = *self.batch.departures.entry(from.clone()).or_insert_with(|| departures(state, from));

@@ -1,7 +1,7 @@
 //! Rules for replicas whose pools are full (docs/internals/replication-protocol.md, "Full pools").
 //!
 //! A replica that refuses a write for lack of space is dropped, so that the host sees nothing. Pools may fill
-//! together, so a drop needs enough replicas that stay. Without them the write waits for room, and then fails.
+//! together, so a drop needs enough replicas that stay. Without them the write waits, and then fails.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -201,8 +201,8 @@ impl Pools {
         gathered
     }
 
-    /// Adds the disks of the pool that are no longer listed, and leaves out the listed ones that fail, so that a
-    /// dead member does not keep the pool closed.
+    /// Adds the pool's disks that are no longer listed. Leaves out the listed ones that fail, so that a dead
+    /// member does not keep the pool closed.
     async fn choose_disks(&self, wanted: &DesiredPool, binding: &DiskBinding, gathered: &mut Gathered) {
         let (mut own, mut failing, mut former) = (Vec::new(), Vec::new(), Vec::new());
         for disk in &gathered.devices {

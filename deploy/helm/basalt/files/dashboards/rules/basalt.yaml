@@ -218,7 +218,7 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: 'Writes to volume {{ $labels.volume }}{{ with printf "basalt_volume_info{volume=%q,claim=~`.+`}" $labels.volume | query }} (claim {{ first . | label "claim" }}){{ end }} that need new space are refused'
-      description: The pool of one of its replicas is full. `kubectl describe bv {{ $labels.volume }}` says which.
+      description: The pool of one of its replicas is full. `kubectl describe bv {{ $labels.volume }}` says which. Hosts get errors unless the volume can go on without that replica.
   - alert: BasaltVolumeFaulted
     expr: sum(basalt_volumes{phase="Faulted"}) > 0
     labels: {severity: critical}

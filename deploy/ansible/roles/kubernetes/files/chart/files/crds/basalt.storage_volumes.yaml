@@ -299,6 +299,17 @@ spec:
                   CSI driver.
                 maxProperties: 256
                 type: object
+              minInSync:
+                description: |-
+                  Least number of in-sync replicas with which a write completes, at most the number of replicas. With
+                  fewer, writes wait and reads go on. Absent: 1. Can be changed at any time. It is also a parameter of a
+                  StorageClass.
+                format: int32
+                nullable: true
+                type: integer
+                x-kubernetes-validations:
+                - message: spec.minInSync must be 1, 2 or 3
+                  rule: self >= 1 && self <= 3
               preferredNode:
                 description: |-
                   Hint for placement: the `StorageNode` that gets the volume if it has room and `topology` allows it.
