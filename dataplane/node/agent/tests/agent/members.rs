@@ -216,3 +216,31 @@ fn a_member_that_is_left_out_is_emptied_even_across_a_restart() {
         assert_eq!(examine(&rig.handle, &former).await.unwrap(), DiskContent::Blank);
     });
 }
+
+#[test]
+fn a_departing_member_that_is_still_in_use_at_a_restart_is_not_given_up() {
+    run(56, async |handle| {
+        let mut rig = Rig::new(handle, Duration::from_millis(150)).await;
+        rig.bytes(2).write(MIB, &vec![6; 1 << 20]).await.unwrap();
+        rig.agent.apply(rig.listing(3, &["/a"])).await.unwrap();
+        let busy = Err(basalt_reactor::DiskError::InUse);
+        let member = rig.node.disks.borrow_mut().insert("/b".into(), busy).unwrap();
+        rig.restart().await;
+        rig.until(|report| pool_reason(report) == Some(Reason::DiskInUse)).await;
+        rig.node.disks.borrow_mut().insert("/b".into(), member);
+        rig.until_sound(1).await;
+        assert_eq!(rig.bytes(2).read(MIB, 4096).await.unwrap(), [6; 4096]);
+    });
+}
+
+#[test]
+fn a_pool_whose_lead_is_no_longer_listed_opens_after_a_restart() {
+    run(57, async |handle| {
+        let mut rig = Rig::new(handle, Duration::ZERO).await;
+        rig.agent.apply(rig.listing(3, &["/b"])).await.unwrap();
+        rig.restart().await;
+        let report = rig.until(|report| report.settled && health_of(report, 1) == VolumeHealth::Online).await;
+        assert_eq!(pool_reason(&report), Some(Reason::DiskNotNamed));
+        assert_eq!(rig.bytes(1).read(0, 4096).await.unwrap(), [1; 4096]);
+    });
+}
