@@ -111,7 +111,7 @@ fn volume_spec(key: Key, size: u64, token: Token) -> VolumeSpec {
         selector: Selector::default(),
         reclaim: ReclaimPolicy::Delete,
         source: None,
-        namespace: super::quotas::namespace_of(token),
+        namespace: super::quotas::namespace_of(token).filter(|_| !super::groups::is_together(key)),
         ..VolumeSpec::default().with_checksums(Some(false))
     }
 }

@@ -12,10 +12,16 @@ use std::collections::{BTreeMap, BTreeSet};
 const TOGETHER: [u32; 3] = [100, 101, 102];
 const SIZE: Bytes = Bytes(1 << 20);
 
+/// Returns true for a volume that is created together with others. It is in no namespace, so that no quota
+/// refuses it.
+pub(super) fn is_together(key: Key) -> bool {
+    matches!(key, Key::Volume(number) if TOGETHER.contains(&number))
+}
+
 /// Returns the group of a volume. The workload has two groups, and volumes without one.
 pub(super) fn of(key: Key) -> Option<GroupName> {
     match key {
-        Key::Volume(number) if TOGETHER.contains(&number) => "together".parse().ok(),
+        _ if is_together(key) => "together".parse().ok(),
         Key::Volume(number) if number % 3 > 0 => format!("group-{}", number % 3).parse().ok(),
         _ => None,
     }
