@@ -20,7 +20,8 @@
 //!    review, since the remaining steps depend on its result.
 //! 4. Out-of-sync replicas are queued for a rebuild (`rebuilds.rs`). The queue is shared by all volumes, and
 //!    is admitted at the end of the batch, within the limits of each node.
-//! 5. Replicas that are not retained are removed once the retained ones give full redundancy.
+//! 5. Replicas that are not retained are removed once the retained ones give full redundancy. One goes
+//!    before that if only its own node can take its successor (`own_node.rs`).
 //! 6. One replica is added if one is missing, if two share a zone, or if a pool is nearly full (`relief.rs`).
 //!    The mirror learns whether a replica in a full pool has a replacement (`shortage.rs`).
 //!    An only replica also moves away from the other volumes of its spread group (`groups.rs`).
@@ -53,6 +54,7 @@ mod locality;
 mod node_watch;
 mod origins;
 mod outage;
+mod own_node;
 mod rebuilds;
 mod rekey;
 mod relief;
@@ -118,6 +120,7 @@ pub struct Scheduler {
     lasting_pools: BTreeMap<NodeName, Vec<(PoolName, PoolSpec)>>,
     survey: survey::Survey,
     rekeys: rekey::Rekeys,
+    turns: own_node::Turns,
     pools: PoolIndex,
     groups: groups::GroupWatch,
 }
@@ -168,6 +171,7 @@ struct Review<'a> {
     service: Service,
     batch: &'a mut Batch,
     notes: &'a mut Notes,
+    turns: &'a mut own_node::Turns,
     random: &'a mut dyn Random,
     steps: Vec<Step>,
 }
@@ -400,6 +404,7 @@ impl Scheduler {
                     service,
                     batch,
                     notes,
+                    turns: &mut self.turns,
                     random,
                     steps: Vec::new(),
                 };

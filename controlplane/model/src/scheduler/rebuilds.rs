@@ -1,5 +1,6 @@
 //! Admission of rebuilds: one priority queue for the cluster, and a limit of concurrent rebuilds per node.
 
+use super::repair::Goal;
 use super::timers::Condition;
 use super::{Decision, Review, Step};
 use crate::data::{Need, RebuildSide, Replica, Volume};
@@ -72,7 +73,13 @@ fn free_slots(state: &State, side: &(RebuildSide, NodeName), extra: u32) -> u32 
 
 impl Review<'_> {
     /// Queues the replicas that can be rebuilt, and stops the rebuilds that cannot continue.
-    pub(super) fn queue_rebuilds(&mut self, volume: &Volume, retained: &[ReplicaId], has_source: bool) {
+    pub(super) fn queue_rebuilds(
+        &mut self,
+        volume: &Volume,
+        goal: &Goal<'_>,
+        retained: &[ReplicaId],
+        has_source: bool,
+    ) {
         let (state, replication) = (self.state, self.replication);
         let Some(target) = replication.target_replica() else { return };
         // A replica that is not retained is rebuilt too while redundancy is short, or no replacement is
@@ -91,6 +98,7 @@ impl Review<'_> {
             let possible = has_source
                 && (lacks_redundancy || retained.contains(&replica.id))
                 && replica.is_intact()
+                && !self.has_made_way(replica, goal)
                 && self.has_room(replica, volume.demand());
             let sides = [
                 (RebuildSide::Destination, replica.node().clone()),

@@ -26,9 +26,6 @@ impl<'a> Review<'a> {
     /// Returns a retained in-sync replica in a nearly full pool. A volume with one replica is never moved,
     /// because its hosts may know only one path.
     pub(super) fn replica_to_move(&self, goal: &Goal<'_>, retained: &[ReplicaId]) -> Option<&'a Replica> {
-        if let Some(starved) = self.starved_replica().filter(|_| !self.has_replacement(goal, retained)) {
-            return Some(starved);
-        }
         let state = self.state;
         state
             .volumes()
@@ -41,23 +38,25 @@ impl<'a> Review<'a> {
         })
     }
 
-    /// Adds a replica to replace `to_move`, unless the moves under way free enough space. Reports a problem
-    /// if no pool has room. Writes may be waiting for a starved replica, so that one is replaced at once.
+    /// Begins the move of a replica after a delay, unless the moves under way free enough space.
     pub(super) fn relieve(&mut self, goal: &Goal<'_>, retained: &[ReplicaId], to_move: &Replica) {
-        let (state, replication, from) = (self.state, self.replication, &to_move.placement);
+        let (state, from) = (self.state, &to_move.placement);
         let leaving = *self.batch.departures.entry(from.clone()).or_insert_with(|| departures(state, from));
-        let is_urgent = self.starved_replica().is_some_and(|starved| starved.id == to_move.id)
-            && !self.has_replacement(goal, retained);
-        let is_due =
-            self.is_fully_redundant(goal, retained) && state.pools().stays_under_pressure(from, leaving);
-        if !is_urgent && !is_due {
+        if !self.is_fully_redundant(goal, retained) || !state.pools().stays_under_pressure(from, leaving) {
             self.notes.timers.wake_in(MOVE_DELAY);
             return self.report_misplaced(None);
         }
-        let delay = if is_urgent { Duration::ZERO } else { MOVE_DELAY };
-        if !self.notes.timers.lasted(Condition::PoolNearFull(to_move.id), delay) || !self.may_search() {
+        if self.notes.timers.lasted(Condition::PoolNearFull(to_move.id), MOVE_DELAY) {
+            self.add_successor(goal, to_move);
+        }
+    }
+
+    /// Adds a replica to replace `to_move`. Reports a problem if no pool has room.
+    pub(super) fn add_successor(&mut self, goal: &Goal<'_>, to_move: &Replica) {
+        if !self.may_search() {
             return;
         }
+        let (state, replication, from) = (self.state, self.replication, &to_move.placement);
         let others = replication.replicas.iter().filter(|other| other.id != to_move.id);
         let spread = Spread::of(&state.nodes, goal.spread_label, others.map(|other| &other.placement));
         // Ranking prefers one replica per zone, so a move that loses a zone would be undone.
@@ -79,7 +78,8 @@ impl<'a> Review<'a> {
         };
         mark!("failover-pool-relieved");
         let freed = state.volumes().get(&self.id).map(freed_by_removal).unwrap_or_default();
-        self.batch.departures.insert(from.clone(), Bytes(leaving.0.saturating_add(freed.0)));
+        let leaving = self.batch.departures.entry(from.clone()).or_insert_with(|| departures(state, from));
+        leaving.0 = leaving.0.saturating_add(freed.0);
         self.add_with_data(to, goal);
     }
 

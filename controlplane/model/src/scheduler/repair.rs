@@ -86,7 +86,7 @@ impl Review<'_> {
         let has_source = replication.serves(volume.epoch)
             && replication.block_size.is_some()
             && replication.target_replica().is_some_and(Replica::is_online);
-        self.queue_rebuilds(volume, &retained, has_source);
+        self.queue_rebuilds(volume, &goal, &retained, has_source);
         self.announce_replacement(&goal, &retained);
         // A volume that has just become replicated gets no new replica until its snapshots are replicated
         // too.
@@ -199,7 +199,7 @@ impl Review<'_> {
         let is_redundant = self.is_fully_redundant(goal, retained) || is_early;
         let making_way =
             replication.replicas.iter().find(|replica| self.makes_way(replica, goal.count)).map(|one| one.id);
-        let making_way = making_way.or_else(|| self.blocking_replica(goal));
+        let making_way = making_way.or_else(|| self.blocking_replica(goal, retained));
         let is_surplus = |replica: &Replica| {
             (is_redundant && !retained.contains(&replica.id)) || making_way == Some(replica.id)
         };
@@ -249,6 +249,10 @@ impl Review<'_> {
         let missing = retained.len() < goal.count;
         let shared = zoned && spread.zones() < retained.len();
         let is_steady = !missing && other.is_none() && replication.replicas.len() == retained.len();
+        // Writes may be waiting for this replacement, so nothing delays it.
+        if let Some(starved) = self.unreplaced_replica(goal, retained).filter(|_| is_steady) {
+            return self.add_successor(goal, starved);
+        }
         if let Some(to_move) = self.replica_to_move(goal, retained).filter(|_| is_steady) {
             return self.relieve(goal, retained, to_move);
         }
@@ -274,6 +278,10 @@ impl Review<'_> {
         let problem = match found {
             Ok(placement) if missing || is_improvement(&placement) => {
                 return self.add_with_data(placement, goal);
+            }
+            Err(_) if missing && self.awaits_own_node(goal) => {
+                self.search_failed();
+                return self.report_misplaced(other);
             }
             Err(no_fit) if missing => {
                 let remedy = self.blocked_node_advice().unwrap_or_default();
@@ -421,6 +429,8 @@ impl Review<'_> {
             let is_useful = replica.is_intact() || (is_needed && replica.in_sync_until.is_some());
             let trash_id = (saves && is_useful).then(|| new_id(self.random));
             self.steps.push(Step::Remove { replica: replica.id, trash_id });
+            // Its node can take a replica again, so the next search need not back off for long.
+            self.notes.failed_searches = self.notes.failed_searches.min(1);
         }
     }
 

@@ -7,17 +7,12 @@ use super::repair::Goal;
 use super::timers::Condition;
 use super::{Review, Step};
 use crate::command::FeatureLevel;
-use crate::data::{Need, Replica, Volume, VolumeHealth};
-use crate::ids::{NodeName, PoolName};
-use crate::nodes::ProblemReason;
-use crate::placement::Spread;
-use basalt_desired::ReplicaRole;
+use crate::data::{Need, Replica, VolumeHealth};
 use basalt_ids::ReplicaId;
-use std::time::Duration;
 
 impl<'a> Review<'a> {
     /// Returns an in-sync replica in a full pool, if only one in-sync replica has room.
-    pub(super) fn starved_replica(&self) -> Option<&'a Replica> {
+    fn starved_replica(&self) -> Option<&'a Replica> {
         let set = self.replication;
         let full = set.online_members().find(|member| member.is_full())?;
         let has_room = |member: &Replica| !member.is_full() && self.is_available(member);
@@ -26,7 +21,7 @@ impl<'a> Review<'a> {
 
     /// Returns true if a replica that is out of sync can be rebuilt, or is being created for that. A pool
     /// that is nearly full might stop the rebuild before its end.
-    pub(super) fn has_replacement(&self, goal: &Goal<'_>, retained: &[ReplicaId]) -> bool {
+    fn has_replacement(&self, goal: &Goal<'_>, retained: &[ReplicaId]) -> bool {
         self.replication.replicas.iter().any(|replica| {
             !replica.role.is_member()
                 && retained.contains(&replica.id)
@@ -39,6 +34,11 @@ impl<'a> Review<'a> {
         })
     }
 
+    /// Returns a starved replica for which no replacement has a pool yet.
+    pub(super) fn unreplaced_replica(&self, goal: &Goal<'_>, retained: &[ReplicaId]) -> Option<&'a Replica> {
+        self.starved_replica().filter(|_| !self.has_replacement(goal, retained))
+    }
+
     /// Tells the mirror whether it may drop a starved replica.
     pub(super) fn announce_replacement(&mut self, goal: &Goal<'_>, retained: &[ReplicaId]) {
         let is_placed = self.state.level >= FeatureLevel::RELEASE_0_4
@@ -47,28 +47,5 @@ impl<'a> Review<'a> {
         if is_placed != self.replication.internal.has_replacement {
             self.steps.push(Step::HasReplacement(is_placed));
         }
-    }
-
-    /// Returns a stale replica that is to be deleted first, because only its own node can take its successor.
-    /// Either another pool there has room, or the replica keeps its own pool too full: trims do not reach it.
-    pub(super) fn blocking_replica(&mut self, goal: &Goal<'_>) -> Option<ReplicaId> {
-        let (state, set) = (self.state, self.replication);
-        set.misplaced.as_ref().filter(|problem| problem.reason == ProblemReason::NoPoolFits)?;
-        let stale = set.replicas.iter().find(|replica| {
-            replica.role == ReplicaRole::OutOfSync
-                && self.is_available(replica)
-                && self.has_writable_pool(replica)
-                && !self.has_room(replica, goal.demand)
-                && set.suffices(Need::Redundancy(2), |member| self.is_available(member))
-        })?;
-        let spread = Spread::of(&state.nodes, goal.spread_label, set.members().map(|it| &it.placement));
-        let is_other = |_: &NodeName, pool: &PoolName| *pool != stale.placement.pool;
-        let has_other_pool = self.search_on(state.nodes.get(stale.node()), goal, &spread, is_other).is_ok();
-        let mapped = stale.internal.observed.as_ref().and_then(|seen| seen.allocated);
-        let is_bloated = mapped > state.volumes().get(&self.id).map(Volume::thin_data);
-        let timeout = Duration::from_millis(goal.replace_after.0);
-        (has_other_pool
-            || (is_bloated && self.notes.timers.lasted(Condition::PoolNearFull(stale.id), timeout)))
-        .then_some(stale.id)
     }
 }

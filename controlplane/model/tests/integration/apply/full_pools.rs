@@ -31,6 +31,15 @@ fn drop_replica(played: &mut Played, n: u8) {
     played.reaches = Box::new(|_, _| true);
 }
 
+/// Gives a node a second pool, and returns its name.
+fn add_pool(played: &mut Played, n: u8) -> PoolName {
+    let (mut spec, second): (_, PoolName) = (node_spec(false), "second".parse().unwrap());
+    let disks = vec!["/dev/second".parse().unwrap()];
+    spec.pools.insert(second.clone(), PoolSpec { disks, ..spec.pools[&pool()].clone() });
+    played.apply(Body::PutNode { name: node(n), uid: None, spec }).unwrap();
+    second
+}
+
 fn may_drop(played: &Played) -> bool {
     played.order(0).replication.unwrap().has_replacement
 }
@@ -85,16 +94,61 @@ fn a_replica_that_was_dropped_for_space_is_replaced_at_once() {
 #[test]
 fn another_pool_of_the_same_node_takes_the_successor_if_no_other_node_can() {
     let mut played = serving(FeatureLevel::SUPPORTED, 3, 3);
-    let (mut spec, second): (_, PoolName) = (node_spec(false), "second".parse().unwrap());
-    let disks = vec!["/dev/second".parse().unwrap()];
-    spec.pools.insert(second.clone(), PoolSpec { disks, ..spec.pools[&pool()].clone() });
-    played.apply(Body::PutNode { name: node(2), uid: None, spec }).unwrap();
+    let second = add_pool(&mut played, 2);
     fill(&mut played, &[2], 0);
     played.deviate(|_, _| {});
     drop_replica(&mut played, 2);
-    (0..2).for_each(|_| played.pass(600));
+    [600, 1, 1].into_iter().for_each(|seconds| played.pass(seconds));
     assert_eq!(played.replication().on(&node(2)).unwrap().placement.pool, second);
     assert_eq!(played.phase(), "Online");
+}
+
+#[test]
+fn a_drained_pool_is_emptied_into_another_of_its_node_a_few_replicas_at_a_time() {
+    let mut played = serving(FeatureLevel::SUPPORTED, 3, 3);
+    (1..10).for_each(|n| played.create(n, VolumeSpec { thin: true, ..replicated(3) }).unwrap());
+    let second = add_pool(&mut played, 0);
+    played.slow = true;
+    played.drain(0, Drain::Pool(pool()), true);
+    let degraded =
+        |played: &Played| played.state.volumes().values().filter(|it| it.in_sync_count() < 3).count();
+    (0..5).for_each(|_| played.pass(20));
+    assert_eq!(degraded(&played), 4);
+    let sets = played.state.volumes().values().filter_map(|volume| volume.replication.as_ref());
+    assert_eq!(sets.filter_map(|set| set.misplaced.as_ref()).next(), None, "the drain is not blocked");
+    played.slow = false;
+    (0..10).for_each(|_| played.pass(20));
+    let is_moved = |volume: &Volume| volume.placements().any(|at| at.pool == second);
+    assert!(degraded(&played) == 0 && played.state.volumes().values().all(is_moved));
+}
+
+#[test]
+fn a_working_replica_makes_way_only_while_two_others_and_the_minimum_stay() {
+    for case in 0..3 {
+        let count = if case == 0 { 2 } else { 3 };
+        let mut played = serving(FeatureLevel::SUPPORTED, count, count);
+        add_pool(&mut played, 1);
+        match case {
+            1 => played.lose(2),
+            2 => played.change(minimum(3)).unwrap(),
+            _ => {}
+        }
+        played.drain(1, Drain::Pool(pool()), true);
+        (0..3).for_each(|_| played.pass(20));
+        let replica = played.replication().on(&node(1)).unwrap();
+        assert_eq!((replica.role, &replica.placement.pool), (ReplicaRole::InSync, &pool()), "{case}");
+    }
+}
+
+#[test]
+fn golden_replacement_and_minimum() {
+    let mut played = serving(FeatureLevel::SUPPORTED, 3, 2);
+    played.create(1, replicated(2).merged(minimum(2))).unwrap();
+    played.slow = true;
+    fill(&mut played, &[1], 0);
+    let is_told = |command: &&Command| format!("{:?}", command.body).contains("HasReplacement(true)");
+    check_golden("command-21-has-replacement", &played.log.iter().find(is_told).unwrap().encode().unwrap());
+    check_golden("state-21-full-pool", &played.state.encode().unwrap());
 }
 
 #[test]
