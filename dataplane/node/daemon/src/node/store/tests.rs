@@ -255,6 +255,14 @@ fn the_fields_of_level_21_are_stored() {
 }
 
 #[test]
+fn the_rules_for_full_pools_and_leaving_disks_are_stored() {
+    let state = decode(include_bytes!("../../../tests/golden/desired-21-faults")).unwrap();
+    assert!(state.pools[0].may_shrink && state.volumes[0].replication.as_ref().unwrap().has_replacement);
+    assert_eq!(state.volumes[0].policy.min_in_sync, Some(2));
+    assert_eq!(decode(&encode(&state).unwrap()), Ok(state));
+}
+
+#[test]
 fn the_claim_of_a_volume_is_stored() {
     let mut state = full();
     state.volumes[0].claim = Some("shop/db".to_owned());
