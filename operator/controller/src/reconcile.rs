@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use basalt_model::Mutation;
+use basalt_model::{Mutation, ProblemReason, Reason};
 use basalt_plan::{Definition, Finalizer, Intent, Plan, Progress, Requeue, Seen};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
@@ -29,8 +29,11 @@ use crate::waves::Waves;
 const STEPS_MAX: usize = 16;
 /// Every object is reconciled at this interval even without an event, in case one was lost.
 const RESYNC: Duration = Duration::from_secs(300);
-/// Reasons of a volume's events that its claim gets too, because its user has to know.
-const CLAIM_REASONS: [&str; 3] = [basalt_plan::failed_mounts::REASON, "OutOfSpace", "BelowMinInSync"];
+/// Returns true for the reason of a volume's event that its claim gets too, because its user has to know.
+fn concerns_claim(reason: &str) -> bool {
+    let of_model = [Reason::OutOfSpace.into(), ProblemReason::BelowMinInSync];
+    reason == basalt_plan::failed_mounts::REASON || of_model.contains(&reason.into())
+}
 
 /// Connections and state that all reconciliations share.
 pub struct Context<C> {
@@ -284,7 +287,7 @@ async fn publish<K: Managed, C: ControlPlane>(
             meters::event_lost();
         }
     }
-    for event in plan.events.iter().filter(|event| CLAIM_REASONS.contains(&event.reason.as_str())) {
+    for event in plan.events.iter().filter(|event| concerns_claim(&event.reason)) {
         let found = match seen {
             Seen::Answered { found, .. } => Some(found),
             Seen::Unreachable { .. } => None,

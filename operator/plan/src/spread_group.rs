@@ -37,7 +37,7 @@ pub(crate) fn join(
     present: Option<&VolumeSpec>,
 ) -> Result<VolumeSpec, InvalidSpec> {
     let claim = object.metadata.annotations.as_ref().and_then(|all| all.get(CLAIM_ANNOTATION));
-    spec.replica_policy.group = match level >= Some(FeatureLevel::RELEASE_0_4) {
+    spec.replica_policy.group = match level >= Some(FeatureLevel::SPREAD_GROUPS) {
         true => of(stated(object), claim.map(String::as_str))?,
         false => present.and_then(|present| present.replica_policy.group.clone()),
     };
