@@ -90,6 +90,12 @@ pub struct SavedSettings {
     /// Replica count of the volume; `None` for the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
+    /// Replicas that a write needs; `None` for the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub min_in_sync: Option<u32>,
+    /// Spread group that the `Volume` states.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spread_group: Option<String>,
 }
 
 impl SavedSettings {
@@ -174,7 +180,7 @@ impl ClaimRecord {
 
     /// Returns the facts about the claim that a backup stores.
     pub(crate) fn description(self, volume: &VolumeSpec) -> Description {
-        let VolumeSettings { mut annotations, mut labels, .. } = self.volume;
+        let VolumeSettings { mut annotations, mut labels, spread_group, .. } = self.volume;
         labels.retain(|key, _| !DRIVER_KEYS.contains(&key.as_str()));
         let persistent = self.binding.as_ref().map(|binding| &binding.spec);
         let limits = volume.policy().limits;
@@ -185,6 +191,8 @@ impl ClaimRecord {
             labels,
             limits: crds::limits::Limits::of(limits.rates(), limits.burst_seconds),
             replicas: volume.stated_replicas(),
+            min_in_sync: volume.policy().min_in_sync,
+            spread_group,
         };
         if saved != SavedSettings::default() {
             annotations.insert(SavedSettings::ANNOTATION.to_owned(), json!(saved).to_string());

@@ -52,7 +52,7 @@ mod snapshot_status;
 mod sockets;
 mod space;
 mod spec;
-mod spread_group;
+pub mod spread_group;
 mod storage_node;
 mod storage_node_status;
 mod volume;

@@ -13,7 +13,10 @@ use crate::spec::named;
 const NONE: &str = "none";
 
 /// Returns the group for the field's value and a claim, which is given as `NAMESPACE/NAME`.
-pub(crate) fn of(stated: Option<&str>, claim: Option<&str>) -> Result<Option<GroupName>, InvalidSpec> {
+///
+/// # Errors
+/// [`InvalidSpec`] if the value is no name.
+pub fn of(stated: Option<&str>, claim: Option<&str>) -> Result<Option<GroupName>, InvalidSpec> {
     let claim = claim.and_then(|claim| claim.split_once('/'));
     match (stated, claim) {
         (Some(NONE), _) | (None, None) => Ok(None),

@@ -106,7 +106,11 @@ impl StaticClaim<'_> {
         let (mut wanted, mut warnings) = (json!({}), Vec::new());
         let is_missing = |name: &&str| !(name.ends_with("Limit") && spec["limits"].is_object());
         for name in self.shape(&mut wanted).into_iter().filter(is_missing) {
-            warnings.push(format!("the class's parameter {name} is not applied: set it on the Volume"));
+            let remedy = match name {
+                "strictLocality" => "no pod has chosen a node yet",
+                _ => "set it on the Volume",
+            };
+            warnings.push(format!("the class's parameter {name} is not applied: {remedy}"));
         }
         for (name, value) in wanted.as_object().into_iter().flatten().filter(|it| spec[it.0] != *it.1) {
             warnings.push(format!("the Volume's spec.{name} differs from the class's {value}"));

@@ -227,15 +227,21 @@ impl RestoreArguments {
             "allowedHosts": Admission::names(&self.allow_host),
             "restore": {"target": target_name, "backupId": id, "standby": self.standby},
         });
+        let saved = SavedSettings::of(&backup.description);
+        if let Some(group) = saved.spread_group {
+            spec["replication"]["spreadGroup"] = json!(group);
+        }
         if let Some(claim) = claim {
             claim.shape(&mut spec);
         }
-        let saved = SavedSettings::of(&backup.description);
         if let Some(limits) = saved.limits {
             spec["limits"] = json!(limits);
         }
         if let Some(replicas) = self.replicas {
             spec["replicas"] = json!(replicas);
+        }
+        if let Some(least) = saved.min_in_sync.filter(|_| spec["minInSync"].is_null()) {
+            spec["minInSync"] = json!(spec["replicas"].as_u64().unwrap_or(u64::MAX).min(least.into()));
         }
         if let Some(transport) = &self.transport {
             spec["transport"] = json!(transport);
@@ -299,4 +305,24 @@ fn subject(volume: &str, flags: &ClaimArguments) -> String {
 fn result(volume: &Value, flags: &ClaimArguments) -> Value {
     let (claim, status) = (crate::claims::field(flags.claim.as_deref()), &volume["status"]);
     json!({"volume": name_of(volume), "claim": claim, "phase": status["phase"], "restore": status["restore"]})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_keeps_min_in_sync_and_the_spread_group() {
+        let mut backup = crate::backup::catalogue::tests::backup(1, 1000);
+        let stored = r#"{"minInSync":3,"spreadGroup":"pg"}"#;
+        backup.description.annotations.insert(SavedSettings::ANNOTATION.into(), stored.into());
+        for (replicas, least) in [(None, 3), (Some(2), 2)] {
+            let asked = RestoreArguments { replicas, ..RestoreArguments::default() };
+            let spec = &asked.object(&json!({}), &backup, None).unwrap()["spec"];
+            assert_eq!(
+                (&spec["minInSync"], &spec["replication"]["spreadGroup"]),
+                (&json!(least), &json!("pg"))
+            );
+        }
+    }
 }

@@ -15,6 +15,7 @@ mod migrate;
 mod qcow2;
 mod record;
 mod shell;
+mod spread;
 mod steps;
 mod superblocks;
 #[cfg(test)]

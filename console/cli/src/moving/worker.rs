@@ -62,6 +62,8 @@ impl<'a> Worker<'a> {
             spec(record, flags, &installed["spec"]["image"], &token, shared.as_ref().map(|it| it.path()));
         if is_placed {
             spec["tolerations"] = json!([{"operator": "Exists", "effect": "NoSchedule"}]);
+        } else {
+            spec["affinity"] = super::spread::affinity(cluster, record).await?;
         }
         Ok(Self { cluster, flags, manifest: record.temporary(&record.name, &spec), token, shared })
     }

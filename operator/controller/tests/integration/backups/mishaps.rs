@@ -42,7 +42,9 @@ fn a_backup_keeps_the_claim_that_its_snapshot_had() {
     };
     let spec = json!({"storageClassName": "fast", "accessModes": ["ReadWriteOncePod"]});
     let binding = json!({"namespace": "shop", "claim": "db", "spec": spec});
-    rig.control.apply(record(json!({"binding": binding, "claimLabels": {"backups": "hourly"}})));
+    rig.control.apply(record(
+        json!({"binding": binding, "claimLabels": {"backups": "hourly"}, "volume": {"spreadGroup": "pg"}}),
+    ));
     rig.is_store_down = true;
     rig.ask("b");
     rig.reaches("b", "StoreUnavailable");
@@ -50,7 +52,10 @@ fn a_backup_keeps_the_claim_that_its_snapshot_had() {
     (rig.is_store_down, rig.crash_at) = (false, rig.actions + 1);
     rig.reaches("b", "Ready");
     let about = json!(rig.store[0].description).to_string();
-    assert!(["shop/db", "fast", "ReadWriteOncePod", "hourly"].iter().all(|it| about.contains(it)), "{about}");
+    assert!(
+        ["shop/db", "fast", "ReadWriteOncePod", "hourly", "spreadGroup"].iter().all(|it| about.contains(it)),
+        "{about}"
+    );
 }
 
 #[test]
