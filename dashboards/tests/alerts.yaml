@@ -396,6 +396,8 @@ tests:
   - {series: 'basalt_mirror_rebuilt_bytes_total{volume_id="r"}', values: '0+100x20 2000x19'}
   - {series: 'basalt_volume_replicas_wanted{volume="stuck"}', values: '3x40'}
   - {series: 'basalt_volume_replicas_in_sync{volume="stuck"}', values: '1x40'}
+  - {series: 'basalt_volume_replicas_min_in_sync{volume="stuck"}', values: '2x40'}
+  - {series: 'basalt_volume_replicas_min_in_sync{volume="repaired"}', values: '2x40'}
   - {series: 'basalt_volume_replicas_rebuilding{volume="stuck"}', values: '1x40'}
   - {series: 'basalt_volume_info{volume="stuck",volume_id="s"}', values: '1x40'}
   - {series: 'basalt_mirror_rebuilt_bytes_total{volume_id="s"}', values: '500x40'}
@@ -420,6 +422,13 @@ tests:
       exp_annotations:
         summary: Volume stuck has no second replica in sync
         description: One more failure stops it, or loses its data. Stop no node before `kubectl basalt volume show stuck` lists two.
+  - eval_time: 2m
+    alertname: BasaltVolumeBelowMinInSync
+    exp_alerts:
+    - exp_labels: {severity: critical, volume: stuck}
+      exp_annotations:
+        summary: Writes to volume stuck wait for a replica
+        description: Fewer replicas are in sync than its minInSync. Bring one back or lower that number; `kubectl basalt volume show stuck` lists them.
   - {alertname: BasaltRebuildStalled, eval_time: 9m, exp_alerts: []}
   - eval_time: 15m
     alertname: BasaltRebuildStalled

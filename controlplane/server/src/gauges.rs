@@ -196,12 +196,15 @@ fn volume_info(exposition: &mut Exposition, volumes: &[&Volume]) {
 /// Gauges of the volumes that have or want several replicas.
 fn replicas(exposition: &mut Exposition, volumes: &[&Volume]) {
     type Value = fn(&Volume) -> f64;
-    let families: [(&'static str, &'static str, Value); 4] = [
+    let families: [(&'static str, &'static str, Value); 5] = [
         ("basalt_volume_replicas_wanted", "Replicas that are asked for", |volume| {
             volume.spec.replicas.into()
         }),
         ("basalt_volume_replicas_in_sync", "Replicas that are in sync and in service", |volume| {
             count(volume.in_sync_count())
+        }),
+        ("basalt_volume_replicas_min_in_sync", "Replicas that a write needs", |volume| {
+            volume.spec.policy().in_sync_min().into()
         }),
         ("basalt_volume_replicas_rebuilding", "Replicas that are being rebuilt", |volume| {
             count(volume.replica_views().filter(|replica| replica.role == ReplicaRole::Rebuilding).count())
