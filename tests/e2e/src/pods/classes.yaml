@@ -74,3 +74,17 @@ kind: StorageClass
 metadata: {name: exposed}
 provisioner: basalt.storage
 parameters: {attach: fuse, trashRetention: "0", thin: "true", exposeToPods: "true"}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: lone}
+provisioner: basalt.storage
+volumeBindingMode: WaitForFirstConsumer
+parameters: {attach: fuse, trashRetention: "0", thin: "true", replicas: "1"}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: pinned}
+provisioner: basalt.storage
+volumeBindingMode: WaitForFirstConsumer
+parameters: {attach: fuse, trashRetention: "0", thin: "true", replicas: "1", strictLocality: "true"}

@@ -119,6 +119,12 @@ impl Host {
         Ok(self.session.write(1, block * u64::from(self.sectors), &tag.content(block))?)
     }
 
+    /// Writes the first MiB of the volume, without tags.
+    pub(crate) fn cover(&self, mib: u64) -> Result<()> {
+        let (data, sectors) = (vec![1; 32 * BLOCK_BYTES], 32 * u64::from(self.sectors));
+        (0..mib * 8).try_for_each(|part| Ok(self.session.write(1, part * sectors, &data)?))
+    }
+
     /// Writes one block in every 64 KiB until a write fails. Each takes a whole chunk of its pool.
     pub(crate) fn flood(&self) -> BlockingError {
         let mut lba = 0;

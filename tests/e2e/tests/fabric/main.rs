@@ -9,6 +9,7 @@ mod copies;
 mod limits;
 mod links;
 mod linux;
+mod members;
 mod recovery;
 mod releases;
 mod rot;
@@ -36,6 +37,7 @@ const SCENARIOS: &[(&str, Scenario<Fabric>)] = &[
     ("one_full_pool_fails_no_write", space::filled_by_a_neighbour),
     ("a_rebalance_outlives_the_control_plane", balance::rebalanced),
     ("nightly_a_dead_disk_is_replaced_by_naming_the_new_one", balance::replaced_disk),
+    ("nightly_a_dead_member_costs_only_its_replicas", members::dies_and_is_replaced),
     ("nightly_a_replica_behind_a_lost_cache_is_rebuilt", cache::lost),
     ("rot_is_read_around_and_scrubbed_away", rot::repaired),
     ("rot_of_a_snapshot_is_not_restored", rot::before_a_restore),

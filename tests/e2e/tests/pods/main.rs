@@ -20,6 +20,7 @@ mod replicas;
 mod schedules;
 mod screens;
 mod shares;
+mod tenants;
 mod upgrade;
 mod volumes;
 
@@ -77,6 +78,11 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("nightly_a_pod_with_a_read_only_mount_is_restarted", |pods| {
         leaves_nothing(pods, recovery::a_read_only_mount)
     }),
+    ("nightly_tenants_are_held_to_a_quota", |pods| leaves_nothing(pods, tenants::a_quota)),
+    ("nightly_tenants_keep_their_volumes_apart", |pods| leaves_nothing(pods, tenants::apart)),
+    ("nightly_tenants_migrate_their_volumes_apart", |pods| leaves_nothing(pods, tenants::migrated_apart)),
+    ("nightly_tenants_get_strict_locality", |pods| leaves_nothing(pods, tenants::strictly_local)),
+    ("nightly_tenants_get_volumes_with_a_node_down", |pods| leaves_nothing(pods, tenants::degraded)),
     ("nightly_a_pod_waits_for_its_storage_node", |pods| leaves_nothing(pods, failover::storage_node_killed)),
     ("nightly_three_replicas_outlive_nodes_and_an_upgrade", |pods| {
         leaves_nothing(pods, replicas::killed_and_upgraded)

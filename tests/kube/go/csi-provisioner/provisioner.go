@@ -50,11 +50,10 @@ func (p *provisioner) Provision(ctx context.Context, order controller.ProvisionO
 		return nil, controller.ProvisioningFinished, err
 	}
 	volume := reply.GetVolume()
-	// Upstream refuses the first two, and would turn a topology into node affinity.
+	// Upstream refuses these too.
 	if volume.GetCapacityBytes() < request.CapacityRange.RequiredBytes ||
-		(request.VolumeContentSource != nil && volume.GetContentSource() == nil) ||
-		len(volume.GetAccessibleTopology()) > 0 {
-		return nil, controller.ProvisioningInBackground, fmt.Errorf("the volume is too small, lacks its source or has a topology: %v", volume)
+		(request.VolumeContentSource != nil && volume.GetContentSource() == nil) {
+		return nil, controller.ProvisioningInBackground, fmt.Errorf("the volume is too small or lacks its source: %v", volume)
 	}
 	// Upstream adds this attribute, and the driver gets it back in every volume context.
 	attributes := map[string]string{"storage.kubernetes.io/csiProvisionerIdentity": p.name}
@@ -65,6 +64,7 @@ func (p *provisioner) Provision(ctx context.Context, order controller.ProvisionO
 			AccessModes:                   order.PVC.Spec.AccessModes,
 			VolumeMode:                    order.PVC.Spec.VolumeMode,
 			VolumeAttributesClassName:     attributesClass(order.PVC),
+			NodeAffinity:                  nodeAffinity(volume.GetAccessibleTopology()),
 			MountOptions:                  order.StorageClass.MountOptions,
 			PersistentVolumeReclaimPolicy: *order.StorageClass.ReclaimPolicy,
 			Capacity:                      core.ResourceList{core.ResourceStorage: *resource.NewQuantity(volume.CapacityBytes, resource.BinarySI)},
@@ -201,4 +201,21 @@ func (p *provisioner) cloneSource(ctx context.Context, namespace, name string) (
 	}
 	source := &csi.VolumeContentSource_VolumeSource{VolumeId: volume.Spec.CSI.VolumeHandle}
 	return &csi.VolumeContentSource{Type: &csi.VolumeContentSource_Volume{Volume: source}}, nil
+}
+
+// nodeAffinity gives each topology one term, as GenerateVolumeNodeAffinity does in upstream's pkg/controller/topology.go.
+func nodeAffinity(topologies []*csi.Topology) *core.VolumeNodeAffinity {
+	if len(topologies) == 0 {
+		return nil
+	}
+	var terms []core.NodeSelectorTerm
+	for _, topology := range topologies {
+		var term core.NodeSelectorTerm
+		for key, value := range topology.Segments {
+			term.MatchExpressions = append(term.MatchExpressions,
+				core.NodeSelectorRequirement{Key: key, Operator: core.NodeSelectorOpIn, Values: []string{value}})
+		}
+		terms = append(terms, term)
+	}
+	return &core.VolumeNodeAffinity{Required: &core.NodeSelector{NodeSelectorTerms: terms}}
 }

@@ -15,7 +15,7 @@ use rustix::fs::{Mode, OFlags};
 use serde_json::{Value, json};
 
 use crate::schedule::Fault;
-use crate::{database, samples};
+use crate::{database, pools, samples};
 
 /// Time for a rollout or a rebuild.
 const DEADLINE: Duration = Duration::from_secs(600);
@@ -59,6 +59,8 @@ pub(crate) fn strike(pods: &Pods, fault: Fault, node: &str, random: &mut SeededR
         }
         Fault::Rot => return rot(pods, node, random),
         Fault::ReplaceDisk => replace_disk(pods, node, &format!("disk-{:x}.img", random.next_u64()))?,
+        Fault::DeadMember => pools::kill_member(pods, node, random.next_u64())?,
+        Fault::FullPool => pools::fill(pods, node)?,
         Fault::Grow => grow(pods)?,
         Fault::Upgrade => upgrade(pods, &format!("soak-{:x}", random.next_u64()))?,
     }
@@ -212,7 +214,7 @@ fn upgrade(pods: &Pods, tag: &str) -> Result<()> {
 }
 
 /// Returns the file on this machine that is a node's disk.
-fn disk(pods: &Pods, node: &str) -> Result<PathBuf> {
+pub(crate) fn disk(pods: &Pods, node: &str) -> Result<PathBuf> {
     let object = pods.get(&format!("{BASALT}/storagenodes"), node)?;
     let path = object["spec"]["pools"][0]["disks"][0].as_str().and_then(|path| path.strip_prefix("/var/"));
     Ok(pods.nodes().folder(node).join(path.context("the node has no disk below /var")?))

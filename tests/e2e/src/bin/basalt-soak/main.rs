@@ -7,6 +7,7 @@ mod chart;
 mod database;
 mod faults;
 mod level;
+mod pools;
 mod samples;
 mod schedule;
 

@@ -13,12 +13,16 @@ pub(crate) enum Fault {
     Drain,
     Rot,
     ReplaceDisk,
+    /// Death of a pool's second disk, which holds a neighbour's data.
+    DeadMember,
+    /// Neighbour that writes until a pool is full.
+    FullPool,
     Grow,
     Upgrade,
 }
 
 impl Fault {
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::KillDaemon,
         Self::KillServices,
         Self::KillNode,
@@ -26,6 +30,8 @@ impl Fault {
         Self::Drain,
         Self::Rot,
         Self::ReplaceDisk,
+        Self::DeadMember,
+        Self::FullPool,
         Self::Grow,
         Self::Upgrade,
     ];
