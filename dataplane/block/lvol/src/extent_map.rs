@@ -8,6 +8,7 @@
 //! keeps their pages allocated, and shares no data.
 
 mod difference;
+mod disk_counts;
 mod node;
 mod relocation;
 #[cfg(test)]
@@ -18,6 +19,7 @@ use std::rc::Rc;
 
 use crate::layout::{Chunks, LEVELS_MAX, Leaf, MapRoot, PagePointer};
 use crate::page_allocator::PageAllocator;
+use disk_counts::DiskCounts;
 pub(crate) use node::{Body, Node, covered, leaf_index};
 use node::{child_index, empty};
 pub(crate) use relocation::{Relocation, Rewrite};
@@ -53,6 +55,7 @@ pub(crate) struct ExtentMap {
     root: Option<Rc<Node>>,
     levels: u16,
     mapped_chunks: u64,
+    disks: DiskCounts,
     /// The volume is not in the trash.
     active: bool,
 }
@@ -67,7 +70,7 @@ pub(crate) struct FrozenMap {
 impl ExtentMap {
     /// Returns an empty map.
     pub(crate) fn new(pages: &Rc<PageAllocator>) -> Self {
-        Self { pages: Rc::clone(pages), root: None, levels: 0, mapped_chunks: 0, active: true }
+        Self::loaded(pages, None, 0)
     }
 
     /// Returns the map with a root that was read from disk.
@@ -75,11 +78,14 @@ impl ExtentMap {
         if let Some(root) = &root {
             root.link();
         }
-        let mut map = Self { pages: Rc::clone(pages), root, levels, mapped_chunks: 0, active: true };
-        let mut mapped = 0;
-        map.each(|_, chunks| mapped += chunks.mapped());
-        map.mapped_chunks = mapped;
-        map
+        let (mut mapped_chunks, mut disks) = (0, DiskCounts::default());
+        if let Some(root) = &root {
+            root.each(&mut |_, chunks| {
+                mapped_chunks += chunks.mapped();
+                disks.replace(0, chunks.disks());
+            });
+        }
+        Self { pages: Rc::clone(pages), root, levels, mapped_chunks, disks, active: true }
     }
 
     /// Levels of nodes above the leaves.
@@ -90,6 +96,11 @@ impl ExtentMap {
     /// Number of mapped chunks, shared or not.
     pub(crate) fn mapped_chunks(&self) -> u64 {
         self.mapped_chunks
+    }
+
+    /// Bits of the disks that hold its chunks.
+    pub(crate) fn disks(&self) -> u64 {
+        self.disks.mask()
     }
 
     /// Returns the chunks of an extent, and whether the leaf that holds them belongs to this map alone.
@@ -138,6 +149,7 @@ impl ExtentMap {
         let root = Node::writable(root, active, &self.pages, refcounts);
         let old = root.set(extent, chunks, &self.pages, refcounts);
         self.mapped_chunks = self.mapped_chunks + chunks.mapped() - old.mapped();
+        self.disks.replace(old.disks(), chunks.disks());
     }
 
     /// Marks a node and its ancestors dirty, because its page on disk is corrupt. The next checkpoint writes
@@ -180,7 +192,8 @@ impl ExtentMap {
             root.add_link(self.active);
         }
         let Self { levels, mapped_chunks, active, .. } = *self;
-        Self { pages: Rc::clone(&self.pages), root: self.root.clone(), levels, mapped_chunks, active }
+        let (root, disks) = (self.root.clone(), self.disks.clone());
+        Self { pages: Rc::clone(&self.pages), root, levels, mapped_chunks, disks, active }
     }
 
     /// Returns whether the volume is not in the trash.

@@ -196,8 +196,11 @@ enum Volume {
 struct VolumeData {
     record: VolumeRecord,
     map: ExtentMap,
-    /// Mask of the disks that the map may point to.
+    /// Mask of the disks that it depends on: those of its map, and those that the map has left since their
+    /// last flush. A flush of the volume must report their failure, because lost writes may have been copied.
     disks: u64,
+    /// Mask of the disks that it has depended on earlier. Its channels may keep them open.
+    former_disks: u64,
     /// Disk of a concatenated pool from which it takes new space.
     home_disk: Cell<Option<usize>>,
     /// Page with the record and the map's root. `None`: the next checkpoint writes one.
@@ -375,8 +378,9 @@ impl VolumeData {
             coverage: Rc::default(),
             walked: Walked::default(),
             record,
+            disks: map.disks(),
+            former_disks: 0,
             map,
-            disks: 0,
             home_disk: Cell::new(None),
             page,
             device: None,

@@ -71,10 +71,17 @@ impl ExtentMap {
         relocation: &mut Relocation<'_>,
         refcounts: &mut impl ReferenceCounter,
     ) -> bool {
-        let Some(root) = self.root.as_mut().filter(|_| relocation.extent < covered(self.levels)) else {
+        let Some(root) = self.root.clone().filter(|_| relocation.extent < covered(self.levels)) else {
             return false;
         };
-        relocation.successor(root, &self.pages, refcounts).map(|successor| *root = successor).is_some()
+        let Some(successor) = relocation.successor(&root, &self.pages, refcounts) else { return false };
+        let leaves = root.leaf_from(relocation.extent).zip(successor.leaf_from(relocation.extent));
+        let ((_, before), (_, after)) = leaves.expect("a relocation keeps its leaf");
+        for (index, chunks) in after.mapped() {
+            self.disks.replace(before.get(index).disks(), chunks.disks());
+        }
+        self.root = Some(successor);
+        true
     }
 }
 

@@ -297,6 +297,9 @@ impl State {
         data.set(extent, &chunks, &mut self.space);
         data.touch();
         self.journal.append(JournalRecord { volume, extent, chunks });
+        if self.members.note_left(volume, before.disks() & !data.map.disks(), self.journal.last()) {
+            self.journal.require_flush();
+        }
         if let Some(device) = &data.device {
             device.shared().pool.extent_changes.note(volume, extent, self.journal.last());
             device.shared().last_change.store(self.journal.last(), Ordering::Release);

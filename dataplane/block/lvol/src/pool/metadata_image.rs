@@ -121,6 +121,7 @@ impl MetadataImage {
             }
             data.set(record.extent, &record.chunks, &mut NotCounted);
             data.touch();
+            data.disks = data.map.disks();
         }
     }
 
@@ -280,10 +281,7 @@ async fn load_volume(
     let map = loader.map(map).await?;
     let retained =
         RetainedPages { page: Some(Rc::clone(&page)), map: map.freeze(), ..RetainedPages::default() };
-    let mut data = VolumeData::new(record, map, Some(page));
-    let VolumeData { map, disks, .. } = &mut data;
-    map.each(|_, chunks| *disks |= chunks.disks());
-    Ok((data, retained))
+    Ok((VolumeData::new(record, map, Some(page)), retained))
 }
 
 /// Salvages the pages of those damaged volumes that would have the same data if they became readable again.

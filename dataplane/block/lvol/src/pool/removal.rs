@@ -230,11 +230,11 @@ impl State {
     fn forget_disk(&mut self, disk: usize) -> bool {
         let mut was_used = false;
         for data in self.volumes.values_mut().filter_map(Volume::data_mut) {
-            data.disks &= !(1 << disk);
             if let Some(device) = &data.device {
-                was_used |=
-                    device.shared().disks_used.fetch_and(!(1 << disk), Ordering::AcqRel) & 1 << disk != 0;
+                was_used |= (data.disks | data.former_disks) & 1 << disk != 0;
+                device.shared().disks_used.fetch_and(!(1 << disk), Ordering::AcqRel);
             }
+            data.disks &= !(1 << disk);
         }
         self.space.remove_disk(disk);
         // An isolated table would pause compaction until the next import.

@@ -223,7 +223,7 @@ impl Inner {
         }
         data.note_own_leaves(&mut state.compaction);
         snapshot.map = data.map.share();
-        snapshot.disks = data.disks;
+        snapshot.disks = data.map.disks();
         snapshot.record.size = data.record.size;
         snapshot.record.created = sequence;
         if !matches!(state.volumes.get(&origin), Some(Volume::Ready(_))) {
@@ -268,12 +268,8 @@ impl Inner {
         let family = data.record.family;
         let new = NewVolume { checksums: data.record.checksums, ..new };
         let record = new.into_record(self, family, Some(snapshot), sequence)?;
-        let (map, disks) = (data.map.share(), data.disks);
-        let clone = VolumeData {
-            disks,
-            checksums: Arc::clone(&data.checksums),
-            ..VolumeData::new(record, map, None)
-        };
+        let (map, checksums) = (data.map.share(), Arc::clone(&data.checksums));
+        let clone = VolumeData { checksums, ..VolumeData::new(record, map, None) };
         state.volumes.insert(clone.record.id, Volume::Committing(Box::new(clone)));
         Ok(())
     }

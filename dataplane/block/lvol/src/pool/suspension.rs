@@ -15,6 +15,8 @@
 //! disk cannot be read either, and its volume then serves nothing more. A disk that can be read probably has
 //! the data, so it is not suspended, and the pool becomes read-only.
 
+use std::sync::atomic::Ordering;
+
 use basalt_clock::{mark, planted};
 use futures::future::join_all;
 
@@ -85,7 +87,9 @@ impl Inner {
         let flushes = present.map(async |(index, disk)| (index, disk.flush().await));
         let flushed = Failed::among(join_all(flushes).await);
         let failed = flushed.as_ref().err().map_or(0, |failed| failed.disks);
-        self.state.borrow_mut().members.note_flushed(disks & !failed, change);
+        let mut state = self.state.borrow_mut();
+        state.members.note_flushed(disks & !failed, change);
+        state.release_left(disks & !failed & !self.shared.suspended(), change);
         flushed
     }
 
@@ -177,6 +181,19 @@ impl State {
             let (disk, chunk, before) = (granted.destination().disk(), granted.chunk, granted.before);
             if disk != 0 {
                 self.members.note_unflushed(Unflushed { disk, change, volume, extent, chunk, before });
+            }
+        }
+    }
+
+    /// Ends the dependence on the disks with these bits for the volumes that have left them before a flush,
+    /// which began after a map change. The end of an open grant brings its disk back.
+    fn release_left(&mut self, disks: u64, change: u64) {
+        for (volume, disk) in self.members.take_left(disks, change) {
+            let Some(data) = self.volumes.get_mut(&volume).and_then(Volume::data_mut) else { continue };
+            let left = 1 << disk & data.disks & !data.map.disks();
+            (data.disks, data.former_disks) = (data.disks & !left, data.former_disks | left);
+            if let Some(device) = &data.device {
+                device.shared().disks_used.fetch_and(!left, Ordering::AcqRel);
             }
         }
     }

@@ -213,6 +213,32 @@ fn a_write_that_waits_for_a_failed_flush_fails_and_gets_its_old_chunk_back() {
 }
 
 #[test]
+fn a_volume_that_has_left_a_member_does_not_depend_on_it() {
+    for has_grant in [false, true] {
+        with_rig(false, async move |rig| {
+            let Rig { handle, pool, two, .. } = rig;
+            // The write's grant is open while the volume has no data at all.
+            let write = async { if has_grant { two.write(EXTENT, &page(4)).await } else { Ok(()) } };
+            let discard = async {
+                handle.sleep(STEP / 4).await;
+                two.unmap(0, EXTENT).await
+            };
+            assert_eq!(join(write, discard).await, (Ok(()), Ok(())));
+            two.flush().await.unwrap();
+            pool.snapshot(volume_id(2), snapshot(3)).await.unwrap();
+            assert_eq!([2, 3].map(|number| pool.needs_disk(volume_id(number), 1)), [has_grant; 2]);
+
+            rig.member.inject(Fault::always(OperationKind::Any, IoError::Medium));
+            assert!(two.write(2 * EXTENT, &page(5)).await.is_err(), "the death is not known yet");
+            rig.one.write(EXTENT, &page(6)).await.unwrap();
+            rig.one.flush().await.unwrap();
+            two.write(2 * EXTENT, &page(5)).await.unwrap();
+            assert_eq!(two.flush().await.is_err(), has_grant);
+        });
+    }
+}
+
+#[test]
 fn acknowledged_writes_are_kept_while_their_disk_can_be_read() {
     with_rig(false, async |rig| {
         rig.two.write(EXTENT, &page(4)).await.unwrap();

@@ -273,8 +273,10 @@ impl Batch<'_> {
         let before: Vec<_> = self.family.ids().map(|id| owed(state, id)).collect();
         for id in self.family.ids() {
             let Some(data) = state.volumes.get_mut(&id).and_then(Volume::data_mut) else { continue };
+            let disks = data.map.disks();
             if data.map.relocate(&mut relocation, &mut state.space) {
-                self.plans.iter().for_each(|plan| data.disks |= data.map.get(plan.extent).0.disks());
+                data.disks |= data.map.disks();
+                state.members.note_left(id, disks & !data.map.disks(), state.journal.last());
                 data.touch();
                 self.plans.iter().for_each(|plan| state.update_cache(id, plan.extent));
             }

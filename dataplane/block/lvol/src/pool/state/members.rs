@@ -1,9 +1,10 @@
 //! State of the member disks: those that take no new data, and the changes that a failed flush would undo.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::id::VolumeId;
 use crate::layout::Chunk;
+use crate::pool::suspension::indexes;
 
 #[derive(Debug, Default)]
 pub(crate) struct Members {
@@ -14,6 +15,8 @@ pub(crate) struct Members {
     pub(crate) leaving: Option<Leaving>,
     /// Undo log, in the order of the changes. A flush empties it, so the size of the journal bounds it.
     unflushed: VecDeque<Unflushed>,
+    /// Volumes and the disks that they have left, each with that map change, until a flush of the disk.
+    left: BTreeMap<(VolumeId, usize), u64>,
 }
 
 /// Progress of a pass over all extent maps that empties a member.
@@ -63,6 +66,21 @@ impl Members {
     /// Notes a flush of the disks with these bits that began after a map change.
     pub(crate) fn note_flushed(&mut self, disks: u64, change: u64) {
         self.unflushed.retain(|it| it.change > change || disks & 1 << it.disk == 0);
+    }
+
+    /// Notes that a map change has left a volume without data on the disks with these bits. False if there
+    /// are none.
+    pub(crate) fn note_left(&mut self, volume: VolumeId, disks: u64, change: u64) -> bool {
+        if disks != 0 {
+            self.left.extend(indexes(disks).map(|disk| ((volume, disk), change)));
+        }
+        disks != 0
+    }
+
+    /// Takes the volumes that have left the disks with these bits up to a map change, each with its disk.
+    pub(crate) fn take_left(&mut self, disks: u64, change: u64) -> Vec<(VolumeId, usize)> {
+        let left = self.left.extract_if(.., |(_, disk), at| *at <= change && disks & 1 << *disk != 0);
+        left.map(|(key, _)| key).collect()
     }
 
     /// Returns whether a disk has unflushed data of a map change up to this one.
