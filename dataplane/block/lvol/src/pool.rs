@@ -253,6 +253,9 @@ pub struct DiskStatus {
     pub name: Option<String>,
     /// True if the disk has failed, and the pool goes on without it until its next import.
     pub is_suspended: bool,
+    /// True if that has undone acknowledged writes of a volume that no other replica has. The volume is
+    /// stopped, and the next import would serve its older data.
+    pub has_undone_writes: bool,
 }
 
 impl DiskStatus {
@@ -333,9 +336,14 @@ impl Pool {
         let disks = self.inner.disks.borrow();
         let names = disks.iter().map(|disk| disk.as_ref().map(|disk| disk.name.clone()));
         let records = self.inner.records.borrow();
-        let is_suspended = (0..).map(|index| self.inner.shared.suspended() & 1_u64 << index != 0);
-        let all = records.iter().zip(names).zip(is_suspended);
-        all.map(|((record, name), is_suspended)| DiskStatus { record: *record, name, is_suspended }).collect()
+        let (suspended, undone) = (self.inner.shared.suspended(), self.inner.disks_with_undone_writes());
+        let status = |((record, name), index): ((&DiskRecord, _), u32)| DiskStatus {
+            record: *record,
+            name,
+            is_suspended: suspended & 1 << index != 0,
+            has_undone_writes: undone & 1 << index != 0,
+        };
+        records.iter().zip(names).zip(0..).map(status).collect()
     }
 
     /// Highest desired-state revision that the pool knows.

@@ -21,7 +21,7 @@ use basalt_clock::{mark, planted};
 use futures::future::join_all;
 
 use super::state::{OpenGrant, Unflushed, Until};
-use super::{Inner, Pool, State, Volume};
+use super::{Inner, Pool, State, Volume, VolumeData};
 use crate::error::DiskFault;
 use crate::extent_map::Rewrite;
 use crate::id::VolumeId;
@@ -120,6 +120,21 @@ impl Inner {
         self.defer_frees();
         self.rewrite_pages(disks);
         true
+    }
+
+    /// Bits of the suspended members with data of a stopped volume that has no other in-sync replica.
+    pub(super) fn disks_with_undone_writes(&self) -> u64 {
+        let (state, suspended) = (self.state.borrow(), self.shared.suspended());
+        if suspended == 0 {
+            return 0;
+        }
+        let has_peer = |data: &VolumeData| {
+            let stored = data.record_pages.as_ref().map(|pages| pages.stored.borrow());
+            stored.is_some_and(|stored| stored.record.as_ref().is_some_and(|it| it.members.len() > 1))
+        };
+        let stopped = state.volumes.values().filter_map(Volume::data).filter(|data| data.is_rolled_back());
+        let served = stopped.filter(|data| !data.record.flags.hidden && !has_peer(data));
+        served.fold(0, |disks, data| disks | data.disks) & suspended
     }
 
     /// Bits of the members that are suspended or avoided.

@@ -144,6 +144,8 @@ pub(super) struct DiskWatch {
     pub(super) mismatches: u64,
     /// True if the pool goes on without the disk, for the next poll.
     pub(super) is_suspended: bool,
+    /// True if that has stopped a volume which only this pool has.
+    pub(super) has_undone_writes: bool,
     rot: Rot,
     search: Rc<Cell<Search>>,
     /// Earliest start of the next heartbeat; never while one runs.
@@ -164,6 +166,7 @@ impl DiskWatch {
             condition,
             mismatches: 0,
             is_suspended: false,
+            has_undone_writes: false,
             rot: Rot::default(),
             search: Rc::default(),
             heartbeat_due: Rc::default(),
@@ -312,6 +315,11 @@ impl DiskWatch {
         let lasting = |health, reason, explanation: &str| {
             (health, Some(Problem::new(reason, format!("{path}: {explanation}"))))
         };
+        if self.has_undone_writes {
+            let explanation = "the disk has failed with writes that hosts had not flushed, so their volumes are \
+                               stopped: replace it, or if it works, restart the daemon and check their file systems";
+            return lasting(DiskHealth::Faulted, Reason::DiskErrors, explanation);
+        }
         if self.is_removed() {
             let explanation =
                 "the disk was removed or has stopped responding; the pool takes it back when it returns";

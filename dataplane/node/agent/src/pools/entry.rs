@@ -138,6 +138,7 @@ impl PoolEntry {
                 self.watches.iter_mut().find(|watch| disk.name.as_deref() == Some(watch.path()))
             {
                 (watch.mismatches, watch.is_suspended) = (count, disk.is_suspended);
+                watch.has_undone_writes = disk.has_undone_writes;
             }
         }
     }
@@ -173,11 +174,18 @@ impl PoolEntry {
         }
         // With another id or other disks, the same pool might not be found again.
         let same = self.pool.as_ref().is_some_and(|pool| wanted.id == Some(pool.id()))
+            && !self.has_undone_writes()
             && self.watches.iter().all(|watch| watch.is_removed() || is_listed(wanted, watch.path()));
         same && ((self.driver != wanted.driver && !has_cache)
             || self.has_lost_disk(wanted)
             || self.has_late_disk()
             || self.needs_import(wanted))
+    }
+
+    /// True if a new import would serve older data to the hosts of a stopped volume. Only a person may decide
+    /// that, by a restart of the daemon.
+    pub(super) fn has_undone_writes(&self) -> bool {
+        self.pool.iter().flat_map(PoolClient::disks).any(|disk| disk.has_undone_writes)
     }
 
     /// True if a new import would take a suspended disk back, release a former one, or make the pool

@@ -168,6 +168,25 @@ fn a_suspended_member_that_works_again_is_taken_back() {
 }
 
 #[test]
+fn a_volume_that_has_lost_acknowledged_writes_stays_stopped_until_a_restart() {
+    run(58, async |handle| {
+        let mut rig = Rig::new(handle, Duration::ZERO).await;
+        rig.bytes(2).write(8 * MIB, &[3; 4096]).await.unwrap();
+        rig.faults.inject(Fault::always(OperationKind::Any, IoError::Medium));
+        rig.bytes(1).write(MIB, &[4; 4096]).await.unwrap();
+        rig.bytes(1).flush().await.unwrap();
+        rig.faults.clear();
+        rig.handle.sleep(Duration::from_secs(90)).await;
+        let report = rig.until(|report| health_of(report, 1) == VolumeHealth::Online).await;
+        let VolumeHealth::Unavailable(problem) = health_of(&report, 2) else { panic!("{report:?}") };
+        assert!(problem.message.contains("restart the daemon"), "{problem:?}");
+        rig.restart().await;
+        rig.until_sound(2).await;
+        assert_eq!(rig.bytes(2).read(0, 4096).await.unwrap(), [2; 4096]);
+    });
+}
+
+#[test]
 fn a_pool_that_met_a_read_error_at_its_import_is_imported_again() {
     run(55, async |handle| {
         let mut rig = Rig::new(handle, Duration::ZERO).await;
