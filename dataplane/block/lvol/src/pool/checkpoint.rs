@@ -269,7 +269,8 @@ impl Inner {
             if failed.spares_lead() && journal_lock.is_none() {
                 journal_lock = Some(self.journal_lock.lock().await);
             }
-            if failed.spares_lead() && self.check_writable().is_ok() && self.suspend(failed.disks).await {
+            if failed.spares_lead() && self.check_writable().is_ok() {
+                self.suspend(failed.disks).await;
                 checkpoint = self.capture_locked(checkpoint.superblock.exported);
                 continue;
             }

@@ -11,21 +11,21 @@
 //! data are undone, as a power failure would undo them. Their old chunks are intact, because these changes
 //! were never durable. No journal group is written until the checkpoint with the undone state is durable.
 //!
-//! The requests that wait for an undone change fail. A change that was acknowledged is undone only if its
-//! disk cannot be read either, and its volume then serves nothing more. A disk that can be read probably has
-//! the data, so it is not suspended, and the pool becomes read-only.
+//! The requests that wait for an undone change fail. A change that was acknowledged is undone only if a
+//! further flush of its disk fails too, and its volume then serves nothing more.
 
 use std::sync::atomic::Ordering;
 
 use basalt_clock::{mark, planted};
 use futures::future::join_all;
 
+use super::replicas::has_lost_writes;
 use super::state::{OpenGrant, Unflushed, Until};
 use super::{Inner, Pool, State, Volume, VolumeData};
 use crate::error::DiskFault;
 use crate::extent_map::Rewrite;
 use crate::id::VolumeId;
-use crate::layout::{DISKS_MAX, PAGE_BYTES};
+use crate::layout::DISKS_MAX;
 
 /// Failure of some disks in one step.
 pub(super) struct Failed {
@@ -93,18 +93,15 @@ impl Inner {
         flushed
     }
 
-    /// Suspends members, unless that would give up acknowledged writes which a disk may still have. The
-    /// caller holds the locks of checkpoints and of the journal until the next checkpoint is durable.
-    pub(super) async fn suspend(&self, disks: u64) -> bool {
+    /// Suspends members. The caller holds the locks of checkpoints and of the journal until the next
+    /// checkpoint is durable.
+    pub(super) async fn suspend(&self, disks: u64) {
         let written = self.state.borrow().journal.reached(Until::Written);
-        for index in indexes(disks) {
-            let has_acknowledged = self.state.borrow().members.has_unflushed(index, written);
-            if let Some(disk) = self.disk(index).filter(|_| has_acknowledged)
-                && disk.read(0, PAGE_BYTES as u64).await.is_ok()
-            {
-                return false;
-            }
-        }
+        let has_acknowledged = |disk: &usize| self.state.borrow().members.has_unflushed(*disk, written);
+        let is_intact = |disk: &usize| self.disk(*disk).is_some_and(|io| !has_lost_writes(&*io.device));
+        let cached = indexes(disks).filter(has_acknowledged).filter(is_intact).map(|disk| 1 << disk).sum();
+        // A disk that has only refused a page may still flush. After a failure its changes are undone below.
+        drop(self.flush_chosen(cached).await);
         mark!("lvol-member-suspended");
         self.shared.suspend(disks);
         self.update_closed_disks();
@@ -119,7 +116,6 @@ impl Inner {
         }
         self.defer_frees();
         self.rewrite_pages(disks);
-        true
     }
 
     /// Bits of the suspended members with data of a stopped volume that has no other in-sync replica.

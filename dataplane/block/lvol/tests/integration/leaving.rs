@@ -14,8 +14,7 @@ use basalt_device_mem::{
 use basalt_lvol::id::{Epoch, Generation, PurgeOrder};
 use basalt_lvol::layout::DamageReason;
 use basalt_lvol::{
-    DiskContent, NewVolume, Pool, PoolHealth, ReadOnlyReason, Removal, RemoveError, VolumeStatus, examine,
-    inspect,
+    DiskContent, NewVolume, Pool, PoolHealth, Removal, RemoveError, VolumeStatus, examine, inspect,
 };
 use basalt_reactor::Handle;
 use futures::future::{join, join3};
@@ -239,14 +238,17 @@ fn a_volume_that_has_left_a_member_does_not_depend_on_it() {
 }
 
 #[test]
-fn acknowledged_writes_are_kept_while_their_disk_can_be_read() {
+fn a_member_that_fails_a_flush_and_can_be_read_stops_only_its_own_volumes() {
     with_rig(false, async |rig| {
-        rig.two.write(EXTENT, &page(4)).await.unwrap();
+        let Rig { handle, pool, one, two, .. } = rig;
+        two.write(EXTENT, &page(4)).await.unwrap();
         rig.member.inject(Fault::always(OperationKind::Flush, IoError::Medium));
-        assert_eq!(rig.two.flush().await, Err(IoError::Medium));
-        assert!(matches!(rig.pool.resume().await, Err(ReadOnlyReason::MetadataWriteFailed(_))));
-        let pool = import(&rig.handle, &rig.after_restart()).await;
-        assert_eq!(byte_at(&rig.handle, &pool, 2, EXTENT).await, 4);
+        one.write(EXTENT, &page(6)).await.unwrap();
+        one.flush().await.unwrap();
+        assert!(matches!(pool.health(), PoolHealth::Online) && pool.disks()[1].is_suspended);
+        assert!(two.flush().await.is_err() && two.read(EXTENT, 4096).await.is_err());
+        let pool = import(handle, &rig.after_restart()).await;
+        assert_eq!((byte_at(handle, &pool, 1, EXTENT).await, byte_at(handle, &pool, 2, 0).await), (6, 2));
     });
 }
 
