@@ -185,7 +185,7 @@ impl From<DiskFault> for CreateError {
     }
 }
 
-/// Reason why a pool could not grow.
+/// Reason why a pool could not grow, or take a new lead.
 #[derive(Clone, Debug, Error)]
 pub enum GrowError {
     /// The disk cannot be part of it.
@@ -209,6 +209,15 @@ pub enum GrowError {
          put it in a separate pool"
     )]
     VolatileCache,
+    /// The lead is not replaced, because the pool has no member, or one that is missing or dead.
+    #[error("the first disk is replaced alone only if the pool has other disks, and all of them work")]
+    NeedsMembers,
+    /// The lead is not replaced, because the metadata of this volume is not in memory.
+    #[error("the volume {0} is damaged, so its metadata cannot be written to another disk")]
+    Damaged(VolumeId),
+    /// The metadata area of a new lead would be too small.
+    #[error("it is too small for the pool's metadata: name a larger disk")]
+    MetadataTooLarge,
     /// Another disk is being added or grown.
     #[error("the pool is already being expanded")]
     Busy,

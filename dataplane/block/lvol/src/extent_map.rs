@@ -22,7 +22,7 @@ use crate::page_allocator::PageAllocator;
 use disk_counts::DiskCounts;
 pub(crate) use node::{Body, Node, covered, leaf_index};
 use node::{child_index, empty};
-pub(crate) use relocation::{Relocation, Rewrite};
+pub(crate) use relocation::{Relocation, Rewrite, Transfer};
 
 /// Counts references to space: the leaves that name it, and those among them that belong only to trashed
 /// volumes.

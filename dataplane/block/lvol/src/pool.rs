@@ -8,6 +8,7 @@
 //! | `state` | the parts of the state in memory: journal, checkpoints, grants, space |
 //! | `create`, `grow`, `import`, `isolation`, `import_count` | how a pool comes into service |
 //! | `suspension`, `removal` | how it goes on without a member disk |
+//! | `succession` | how another disk becomes its lead |
 //! | `load`, `journal_replay`, `conversion` | how its stored state is read |
 //! | `volumes`, `deletion`, `snapshots`, `full_copy`, `trash` | operations on volumes |
 //! | `replicas`, `record_pages`, `changes` | state of replicas, and plans of rebuilds |
@@ -67,6 +68,7 @@ mod scrub;
 mod snapshots;
 mod space_waiters;
 mod state;
+mod succession;
 mod suspects;
 mod suspension;
 mod trash;

@@ -18,7 +18,7 @@ use futures::future::join_all;
 use crate::jobs::{Job, ReconcileError};
 use crate::node::Node;
 use crate::plan::is_to_close;
-use crate::pools::needs_resumption;
+use crate::pools::{Succession, needs_resumption};
 use crate::replication::{ReplicaSpec, awaits_snapshot};
 use crate::volumes::{
     Provisioned, is_expended, may_convert_import, restore_from_trash, set_expendable, unexpected_replica,
@@ -102,6 +102,14 @@ async fn reconcile_pool(node: &Node, job: &Job, name: &str, desired: &DesiredNod
     }
     let Some(wanted) = desired.pools.iter().find(|pool| pool.name == name) else { return };
     let Some(pool) = node.pools.get(name) else { return open_pool(node, job, wanted, desired).await };
+    if let Some(step) = node.pools.replace_lead(&pool, wanted, desired).await {
+        if step == Ok(Succession::Closing) {
+            vacate(node, &pool, name, desired).await;
+            // The export of a pool with a dead lead fails, and the new lead gets its state from memory.
+            drop(pool.export().await);
+        }
+        return node.jobs.record(job, step.map(drop));
+    }
     if !needs_resumption(&pool) && node.pools.has_unlisted_member(wanted) {
         // A blank disk that joins in place of a removed one ends the wait for that one's return.
         let grown = node.pools.grow(&pool, wanted, desired).await;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::node::child_index;
-use super::{Body, ExtentMap, Node, ReferenceCounter, covered};
+use super::{Body, ExtentMap, FrozenMap, Node, ReferenceCounter, covered};
 use crate::layout::{Chunks, Leaf};
 use crate::page_allocator::PageAllocator;
 
@@ -28,6 +28,46 @@ pub(crate) struct Rewrite {
     disks: u64,
     /// Visited nodes that several maps share, with their successors.
     visited: BTreeMap<*const Node, (Rc<Node>, Option<Rc<Node>>)>,
+}
+
+/// Copy of all maps of a pool for a new lead, with dirty nodes. Maps that shared a node share its copy.
+pub(crate) struct Transfer<'a> {
+    pages: &'a Rc<PageAllocator>,
+    /// Index that the old lead has in the copies.
+    index: usize,
+    /// Visited nodes that several maps share, with their copies.
+    visited: BTreeMap<*const Node, (Rc<Node>, Rc<Node>)>,
+}
+
+impl<'a> Transfer<'a> {
+    pub(crate) fn new(pages: &'a Rc<PageAllocator>, index: usize) -> Self {
+        Self { pages, index, visited: BTreeMap::new() }
+    }
+
+    pub(crate) fn map(&mut self, map: &FrozenMap) -> FrozenMap {
+        FrozenMap { root: map.root.as_ref().map(|root| self.copy(root)), levels: map.levels }
+    }
+
+    fn copy(&mut self, node: &Rc<Node>) -> Rc<Node> {
+        if let Some((_, copy)) = self.visited.get(&Rc::as_ptr(node)) {
+            return Rc::clone(copy);
+        }
+        let mut body = node.body.clone();
+        match &mut body {
+            Body::Inner { children, .. } => {
+                children.iter_mut().flatten().for_each(|child| *child = self.copy(child));
+            }
+            Body::Leaf(leaf) => {
+                let on_lead: Vec<_> = leaf.mapped().filter(|(_, chunks)| chunks.disks() & 1 != 0).collect();
+                on_lead.iter().for_each(|(at, chunks)| leaf.set(*at, &chunks.with_lead_at(self.index)));
+            }
+        }
+        let copy = Rc::new(node.successor(body, self.pages));
+        if node.links() > 1 {
+            self.visited.insert(Rc::as_ptr(node), (Rc::clone(node), Rc::clone(&copy)));
+        }
+        copy
+    }
 }
 
 impl Rewrite {

@@ -180,6 +180,20 @@ impl Chunks {
         self.named().fold(0, |bits, set| bits | 1 << set.extent.disk())
     }
 
+    /// Returns the same chunks for a pool in which disk 0 has another index.
+    pub(crate) fn with_lead_at(&self, index: usize) -> Self {
+        let renumbered = |address: ChunkAddress| match address.disk() {
+            0 => ExtentAddress::new(index, address.extent().extent())
+                .expect("a pool has at most 64 disks")
+                .chunk(address.position()),
+            _ => address,
+        };
+        Self(self.0.map(|chunk| {
+            let Some(source) = chunk.source().map(renumbered) else { return chunk };
+            Chunk::new(source, chunk.holes()).inheriting(chunk.base().map(renumbered), chunk.inherited())
+        }))
+    }
+
     /// Returns whether no chunk is mapped.
     pub fn is_unmapped(&self) -> bool {
         self.0.iter().all(|chunk| chunk.source == 0)

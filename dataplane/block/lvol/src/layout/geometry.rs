@@ -104,6 +104,13 @@ impl DiskGeometry {
         (extents > self.extents).then_some(Self { device_bytes, extents, ..*self })
     }
 
+    /// Returns the geometry of a former lead: the extents stay, and the journals join the metadata area.
+    #[must_use]
+    pub fn as_member(&self) -> Self {
+        let (metadata_offset, metadata_bytes) = (RESERVED_BYTES, self.data_offset - RESERVED_BYTES);
+        Self { journal_offset: 0, journal_bytes: 0, metadata_offset, metadata_bytes, ..*self }
+    }
+
     /// Pages of the metadata area.
     pub fn metadata_pages(&self) -> u32 {
         u32::try_from(self.metadata_bytes / PAGE_BYTES as u64).unwrap_or(u32::MAX)
@@ -117,6 +124,7 @@ impl DiskGeometry {
             Role::Lead => self.journal_offset == RESERVED_BYTES && self.journal_bytes > 0,
             Role::Member | Role::MemberInCreation => self.journal_offset == 0 && self.journal_bytes == 0,
         };
+        let former_journals = if role == Role::Lead { 0 } else { 2 * JOURNAL_BYTES_MAX };
         let aligned = [self.journal_bytes, self.metadata_bytes, self.data_offset, self.metadata_offset]
             .iter()
             .all(|bytes| bytes.is_multiple_of(PAGE_BYTES as u64));
@@ -128,7 +136,7 @@ impl DiskGeometry {
             && self.extent_bytes.is_power_of_two()
             && (EXTENT_BYTES_MIN..=EXTENT_BYTES_MAX).contains(&self.extent_bytes)
             && self.journal_bytes <= JOURNAL_BYTES_MAX
-            && self.metadata_bytes <= METADATA_BYTES_MAX
+            && self.metadata_bytes <= METADATA_BYTES_MAX + former_journals
             && (role != Role::Lead || self.metadata_bytes >= METADATA_BYTES_MIN)
             && self.metadata_offset == RESERVED_BYTES + 2 * self.journal_bytes
             && ends(self.metadata_offset, self.metadata_bytes) == Some(self.data_offset)

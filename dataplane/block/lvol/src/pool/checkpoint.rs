@@ -32,10 +32,10 @@ const ENCODE_BATCH: usize = 64;
 
 /// Captured state of the pool that is being written.
 pub(crate) struct Checkpoint {
-    superblock: Superblock,
-    root: Root,
+    pub(super) superblock: Superblock,
+    pub(super) root: Root,
     /// By id.
-    volumes: Vec<FrozenVolume>,
+    pub(super) volumes: Vec<FrozenVolume>,
     /// Encoded pages; `None` until they are encoded.
     encoded: Option<Encoded>,
     /// Last change that it holds.
@@ -45,7 +45,7 @@ pub(crate) struct Checkpoint {
 }
 
 /// Volume in a checkpoint.
-enum FrozenVolume {
+pub(super) enum FrozenVolume {
     Intact {
         id: VolumeId,
         generation: Generation,
@@ -58,19 +58,19 @@ enum FrozenVolume {
 }
 
 /// Page of an intact volume in a checkpoint.
-enum FrozenPage {
+pub(super) enum FrozenPage {
     Stored(Rc<StoredPage>),
     /// The volume has changed, and gets a new page with this record.
     Changed(Box<VolumeRecord>),
 }
 
 /// Encoded checkpoint.
-struct Encoded {
-    pages: PageBytes,
+pub(super) struct Encoded {
+    pub(super) pages: PageBytes,
     state: DurableState,
     /// New pages of volumes.
     volume_pages: Vec<(VolumeId, FrozenMap, Rc<StoredPage>)>,
-    root: TwinPointer,
+    pub(super) root: TwinPointer,
 }
 
 /// State on disk. Keeps its pages allocated.
@@ -193,7 +193,7 @@ impl Inner {
         self.capture_locked(exported)
     }
 
-    fn capture_locked(&self, exported: bool) -> Checkpoint {
+    pub(super) fn capture_locked(&self, exported: bool) -> Checkpoint {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
         let sequence = state.checkpoints.last() + 1;
@@ -327,7 +327,7 @@ impl Inner {
         })
     }
 
-    async fn encode_pages(
+    pub(super) async fn encode_pages(
         &self,
         checkpoint: &mut Checkpoint,
         encoder: &mut PageEncoder<'_>,

@@ -45,6 +45,16 @@ impl State {
         }
     }
 
+    /// Unmaps the extents of the table that describe the lead or lie on it.
+    pub(super) fn drop_table_of_lead(&mut self) {
+        let mut extents = Vec::new();
+        if let Some(table) = self.table() {
+            let is_of_lead = |extent: u64, chunks: &Chunks| extent < DISK_EXTENTS || chunks.disks() & 1 != 0;
+            table.map.each(|extent, chunks| extents.extend(is_of_lead(extent, chunks).then_some(extent)));
+        }
+        extents.into_iter().for_each(|extent| self.change_map(table_id(), extent, Chunks::UNMAPPED));
+    }
+
     pub(super) fn needs_table(&self) -> bool {
         self.volumes.values().filter_map(Volume::data).any(|data| data.checksums.records())
     }
@@ -129,10 +139,9 @@ impl Inner {
         self.check_writable()?;
         let (mut state, extent_bytes) = (self.state.borrow_mut(), self.shared.extent_bytes);
         let mut missing = Vec::new();
-        for (disk, extents) in (0..)
-            .zip(state.space.allocator().extents())
-            .filter(|(disk, _)| self.disk(length(*disk)).is_some())
-        {
+        for (disk, extents) in (0..).zip(state.space.allocator().extents()).filter(|(disk, _)| {
+            self.disk(length(*disk)).is_some() && self.shared.suspended() & 1 << *disk == 0
+        }) {
             let bytes = (extents * extent_bytes).div_ceil(REGION_UNITS * UNIT_BYTES) * REGION_TABLE_BYTES;
             let needed = (0..bytes.div_ceil(extent_bytes).min(DISK_EXTENTS))
                 .map(|extent| disk * DISK_EXTENTS + extent);

@@ -224,6 +224,9 @@ impl PoolClient {
         add_disk(new: NewPoolDisk) -> Result<(), GrowError>;
         grow_disk(index: u32) -> Result<(), GrowError>;
         remove_disk(index: usize) -> Result<Removal, RemoveError>;
+        empty_lead() -> Result<u64, RemoveError>;
+        check_successor(new: NewPoolDisk) -> Result<(), GrowError>;
+        hand_over(new: NewPoolDisk) -> Result<(), GrowError>;
         log_checksums() -> Done;
         create_volume(new: NewVolume) -> Device;
         snapshot(origin: VolumeId, new: NewSnapshot) -> Device;

@@ -34,7 +34,8 @@ impl State {
         }
         let mut volumes = [0_u128; DISKS_MAX];
         for other in self.listed().filter_map(|(_, volume)| volume.data()) {
-            let disk = other.home_disk.get().unwrap_or(other.disks.trailing_zeros() as usize);
+            let first = (other.disks | other.former_disks).trailing_zeros();
+            let disk = other.home_disk.get().unwrap_or(first as usize);
             if let Some(count) = volumes.get_mut(disk) {
                 *count += u128::from(!other.record.flags.snapshot && other.record.deleted.is_none());
             }

@@ -131,7 +131,8 @@ impl Inner {
             if ok {
                 self.note_moved_suspects(&open.chunks);
             }
-            if ok && data == GrantedData::Cached {
+            // A pool cannot go on without its only disk.
+            if ok && data == GrantedData::Cached && self.records.borrow().len() > 1 {
                 state.note_unflushed(&open);
             }
             (open, ok)

@@ -47,8 +47,10 @@ impl Pool {
         let _allow = AllowUnflushedGroups(&inner.shared);
         inner.commit_map_changes(Until::Durable).await?;
         let number = u32::try_from(index).unwrap_or(u32::MAX);
+        // A root without a count could not be outranked by a later lead.
+        let last_import = inner.state.borrow().import_count.max(1);
+        inner.state.borrow_mut().import_count = last_import;
         // A disk in creation can be added again if power fails before the root lists it.
-        let last_import = inner.state.borrow().import_count;
         let superblock = superblock_of(inner.cluster, inner.id, &disk, number, Role::MemberInCreation);
         let superblock = Superblock { last_import, ..superblock };
         disk.io.write_superblock(&superblock).await?;

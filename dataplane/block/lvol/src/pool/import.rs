@@ -12,6 +12,7 @@ use basalt_reactor::Handle;
 use super::checkpoint::{DurableState, DurableVolume};
 use super::coverage::Exposed;
 use super::disk_discovery::DiscoveredDisk;
+use super::import_count::{as_member, is_of_earlier_lead};
 use super::isolation::IsolationCauses;
 use super::metadata_image::{LoadedVolume, MetadataImage};
 use super::page_encoder::TopPages;
@@ -282,19 +283,27 @@ impl Inner {
         );
     }
 
-    /// Finishes an interrupted creation: makes members in creation full members.
+    /// Finishes an interrupted creation, and a change of the lead: makes members in creation full members,
+    /// and has all members outrank the former lead. One that cannot is suspended, so that none of its space
+    /// is reused.
     async fn complete_members(&self) -> Result<(), ImportError> {
         if self.state.borrow().read_only.is_some() {
             return Ok(());
         }
-        let members: Vec<_> = self.disks.borrow().iter().skip(1).flatten().cloned().collect();
-        for disk in members {
+        let (members, count) = (self.disks.borrow().clone(), self.state.borrow().import_count);
+        for (index, disk) in members.iter().enumerate().skip(1) {
+            let Some(disk) = disk else { continue };
             let Ok(found) = disk.read_superblock().await? else { continue };
-            if found.role != Role::MemberInCreation {
-                continue;
-            }
             let sequence = found.sequence + 1;
-            disk.write_superblock(&Superblock { role: Role::Member, sequence, ..found }).await?;
+            if is_of_earlier_lead(found.last_import, count) {
+                let member = Superblock { last_import: count, sequence, ..as_member(&found, index) };
+                if disk.write_superblock(&member).await.is_err() {
+                    self.shared.suspend(1 << index);
+                    self.update_closed_disks();
+                }
+            } else if found.role == Role::MemberInCreation {
+                disk.write_superblock(&Superblock { role: Role::Member, sequence, ..found }).await?;
+            }
         }
         Ok(())
     }

@@ -5,13 +5,60 @@
 //! root with the new count, then the members' superblocks, then a root with their new numbers. A pool of one
 //! disk has nothing to compare, so there the node remembers the last checkpoint. See
 //! docs/internals/disk-format.md, "Import count".
+//!
+//! The upper bits of a count are the *generation*, which a new lead raises. Its import gives the members that
+//! generation before anything else is written to them, and so outranks the old lead.
 
 use basalt_clock::{mark, planted};
 
 use super::disk_discovery::DiscoveredDisk;
+use super::load::read_root;
 use super::{Inner, Pool};
 use crate::error::DiskRefusal;
-use crate::layout::{DiskRecord, Root, Superblock};
+use crate::layout::{DiskRecord, Role, Root, Superblock};
+
+/// Bits of a count below its generation.
+const GENERATION_SHIFT: u32 = 20;
+
+/// First count of a new lead. Each attempt gets its own generation, so that the last one outranks the others.
+pub(super) fn next_generation(count: u32, attempts: usize) -> u32 {
+    let generation = (count >> GENERATION_SHIFT).saturating_add(u32::try_from(attempts).unwrap_or(u32::MAX));
+    generation.saturating_mul(1 << GENERATION_SHIFT)
+}
+
+/// Returns whether a count is of an earlier lead than another.
+pub(super) fn is_of_earlier_lead(count: u32, other: u32) -> bool {
+    count >> GENERATION_SHIFT < other >> GENERATION_SHIFT
+}
+
+/// Superblock of a former lead as the member with this index.
+pub(super) fn as_member(lead: &Superblock, index: usize) -> Superblock {
+    Superblock {
+        role: Role::Member,
+        disk_index: u32::try_from(index).unwrap_or(u32::MAX),
+        geometry: lead.geometry.as_member(),
+        root: None,
+        exported: false,
+        has_replicas: false,
+        has_keys: false,
+        has_checksums: false,
+        allocates_by_chunk: false,
+        logs_checksums: false,
+        ..lead.clone()
+    }
+}
+
+/// Lets former leads stand for the members that the root lists in their place. One that was imported on its
+/// own since, or whose root cannot be read, gets no count, and so is stale.
+pub(super) async fn demote_former_leads(found: &mut [DiscoveredDisk], root: &Root) {
+    for disk in found.iter_mut().filter(|disk| disk.superblock.role == Role::Lead) {
+        let index = root.disks.iter().position(|record| record.id == disk.superblock.disk);
+        let Some(index) = index.filter(|index| *index > 0) else { continue };
+        let count = read_root(&disk.io, &disk.superblock).await.ok().map(|(own, _)| own.import_count);
+        let last_import = count.filter(|count| *count == root.disks[index].last_import).unwrap_or(0);
+        disk.superblock = Superblock { last_import, ..as_member(&disk.superblock, index) };
+    }
+}
 
 /// Excludes stale members, as if they were missing, and returns a refusal for each. If the lead itself is
 /// stale, the pool is refused.
@@ -30,12 +77,15 @@ pub(super) fn exclude_stale_disks(
         else {
             continue;
         };
+        // The old lead has gone on with this member after the root was written to its successor.
+        let is_of_rival =
+            last_import > record.last_import && is_of_earlier_lead(last_import, root.import_count);
         if is_stale(last_import, record) {
             mark!("lvol-old-copy-left-out");
             stale.push(DiskRefusal::Outdated { disk: name, last_import, expected: record.last_import });
             *disk = None;
         } else if record.last_import != 0
-            && last_import > root.import_count
+            && (last_import > root.import_count || is_of_rival)
             && let Some(disk) = &lead
         {
             mark!("lvol-old-lead-refused");
@@ -56,16 +106,16 @@ impl Pool {
     #[must_use]
     pub fn outdated(&self, name: &str, found: &Superblock) -> Option<DiskRefusal> {
         let records = self.inner.records.borrow();
-        let record = records.iter().find(|record| record.id == found.disk)?;
+        let record = records.iter().find(|record| record.id == found.disk && found.role != Role::Lead)?;
         let (disk, last_import, expected) = (name.to_owned(), found.last_import, record.last_import);
         is_stale(last_import, record).then_some(DiskRefusal::Outdated { disk, last_import, expected })
     }
 }
 
 impl Inner {
-    /// Increments the import count in memory. False if no member disk is present, so that no count is needed.
+    /// Increments the import count in memory. False if the pool has no member, so that no count is needed.
     pub(super) fn count_import(&self) -> bool {
-        let counts = self.disks.borrow().iter().skip(1).any(Option::is_some);
+        let counts = self.records.borrow().iter().skip(1).any(|record| !record.is_vacant());
         if counts {
             self.raise_import_count();
         }
@@ -85,7 +135,9 @@ impl Inner {
         let last_import = self.state.borrow().import_count;
         let members = self.disks.borrow().clone();
         for (index, disk) in members.iter().enumerate().skip(1) {
-            let Some(disk) = disk else { continue };
+            let Some(disk) = disk.as_ref().filter(|_| self.shared.suspended() & 1 << index == 0) else {
+                continue;
+            };
             let Ok(Ok(found)) = disk.read_superblock().await else { continue };
             let sequence = found.sequence + 1;
             if disk.write_superblock(&Superblock { last_import, sequence, ..found }).await.is_ok() {

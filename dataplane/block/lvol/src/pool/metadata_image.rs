@@ -9,7 +9,7 @@ use basalt_reactor::Handle;
 
 use super::VolumeData;
 use super::disk_discovery::{DiscoveredDisk, assign_disks, check_same_pool};
-use super::import_count::exclude_stale_disks;
+use super::import_count::{demote_former_leads, exclude_stale_disks};
 use super::inspect::{InspectedDisk, Inspection};
 use super::isolation::IsolationCauses;
 use super::journal_replay::{Replay, is_valid, read_journals};
@@ -60,11 +60,14 @@ impl MetadataImage {
             found.push(DiscoveredDisk::read(handle, disk, cluster).await?);
         }
         check_same_pool(&mut found)?;
-        let Some(lead) = found.iter().find(|disk| disk.superblock.role == Role::Lead) else {
+        // A lead has a higher sequence number than the one that it has replaced.
+        let leads = found.iter().filter(|disk| disk.superblock.role == Role::Lead);
+        let Some(lead) = leads.max_by_key(|disk| disk.superblock.sequence) else {
             return Err(ImportError::LeadMissing);
         };
         let superblock = lead.superblock.clone();
         let (root, copy_damaged) = read_root(&lead.io, &superblock).await?;
+        demote_former_leads(&mut found, &root).await;
         // The root lists no disk whose addition was interrupted, and none that was removed. A disk that
         // joined after this root was written has no lower import count, and shows that the lead is a stale
         // copy.
@@ -73,7 +76,7 @@ impl MetadataImage {
             let was_removed = disk.role == Role::Member
                 && (disk.disk_index as usize) < root.disks.len()
                 && disk.last_import < root.import_count;
-            listed || !(was_removed || disk.role == Role::MemberInCreation)
+            listed || !(was_removed || disk.role != Role::Member)
         });
         let mut present = assign_disks(found, &root.disks)?;
         let stale_disks = exclude_stale_disks(&mut present, &root)?;

@@ -511,7 +511,7 @@ impl Inner {
 
     /// Reads pages of a region. The result is empty if they are missing or unreadable.
     async fn read_table(&self, region: u64, page: u64, pages: u64) -> Result<Vec<u8>, IoError> {
-        if self.is_suspended(region) {
+        if self.is_suspended(region) && self.locate_region(region).is_some() {
             return Err(IoError::Medium);
         }
         let place = self.locate_region(region).and_then(|(disk, offset)| Some((self.disk(disk)?, offset)));
@@ -528,10 +528,10 @@ impl Inner {
         if !self.may_write_table() {
             return Err(IoError::ReadOnly);
         }
+        let Some((disk, offset)) = self.locate_region(region) else { return Ok(()) };
         if self.is_suspended(region) {
             return Err(IoError::Medium);
         }
-        let Some((disk, offset)) = self.locate_region(region) else { return Ok(()) };
         let (disk, offset) = (self.disk(disk).ok_or(IoError::Medium)?, offset + page * PAGE_BYTES as u64);
         let written =
             if durably { disk.write_durably(offset, bytes).await } else { disk.write(offset, bytes).await };

@@ -21,6 +21,9 @@ use crate::layout::{ChunkSet, Chunks, DamageReason, DiskRecord, LEAF_EXTENTS};
 
 /// Time after which a step begins no further batch.
 const STEP_TIME: Duration = Duration::from_secs(1);
+/// Pause after a step that has left data. A write in flight or a scrub may hold it, and the caller repeats
+/// the step at once.
+const STEP_PAUSE: Duration = Duration::from_millis(10);
 
 /// Result of a step of a removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +55,22 @@ impl Pool {
         step
     }
 
+    /// Moves data off the lead for about a second, before [`Self::hand_over`]. Returns the bytes that are
+    /// left. The lead takes no new data from then on, until an error or [`Self::stop_removal`].
+    ///
+    /// # Errors
+    /// The reason why its data stays. The call can be repeated.
+    pub async fn empty_lead(&self) -> Result<u64, RemoveError> {
+        let _lock = GrowthLock::begin(&self.inner).map_err(|_| RemoveError::Busy)?;
+        let step = self.inner.emptying_step(0).await;
+        match step {
+            Ok((0, _)) => {}
+            Ok(_) => self.inner.handle.sleep(STEP_PAUSE).await,
+            Err(_) => self.stop_removal().await,
+        }
+        step.map(|(bytes, _)| bytes)
+    }
+
     /// Lets a disk that was being emptied take new data again.
     pub async fn stop_removal(&self) {
         let leaving = self.inner.state.borrow_mut().members.leaving.take();
@@ -67,6 +86,21 @@ impl Inner {
         if disk == 0 || self.records.borrow().get(disk).is_none_or(DiskRecord::is_vacant) {
             return Err(RemoveError::NoMember);
         }
+        let (bytes, works) = self.emptying_step(disk).await?;
+        let is_rolled_back = |data: &VolumeData| data.is_rolled_back() && data.disks & 1 << disk != 0;
+        let is_needed = self.state.borrow().volumes.values().filter_map(Volume::data).any(is_rolled_back);
+        match () {
+            () if is_needed || (bytes > 0 && !works) => Err(RemoveError::Needed { bytes }),
+            () if bytes == 0 && self.release_metadata(disk).await? => self.vacate_index(disk, works).await,
+            () => {
+                self.handle.sleep(STEP_PAUSE).await;
+                Ok(Removal::Emptying { bytes })
+            }
+        }
+    }
+
+    /// Moves data off a disk if that works. Returns the bytes that are left on it, and whether it works.
+    async fn emptying_step(self: &Rc<Self>, disk: usize) -> Result<(u64, bool), RemoveError> {
         self.commit_map_changes(Until::Durable).await?;
         self.reclaim().await;
         self.check_writable()?;
@@ -78,18 +112,7 @@ impl Inner {
             self.close_for_removal(disk)?;
             self.empty_for_a_while(disk).await?;
         }
-        let bytes = self.data_on(disk) * self.shared.chunk_bytes();
-        let is_rolled_back = |data: &VolumeData| data.is_rolled_back() && data.disks & 1 << disk != 0;
-        let is_needed = self.state.borrow().volumes.values().filter_map(Volume::data).any(is_rolled_back);
-        match () {
-            () if is_needed || (bytes > 0 && !works) => Err(RemoveError::Needed { bytes }),
-            () if bytes == 0 && self.release_metadata(disk).await? => self.vacate_index(disk, works).await,
-            () => {
-                // A write in flight or a scrub holds the rest, and the caller repeats the step at once.
-                self.handle.sleep(STEP_TIME / 100).await;
-                Ok(Removal::Emptying { bytes })
-            }
-        }
+        Ok((self.data_on(disk) * self.shared.chunk_bytes(), works))
     }
 
     /// Closes a disk, and checks that the others have room for its data.

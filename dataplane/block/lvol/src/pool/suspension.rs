@@ -105,17 +105,21 @@ impl Inner {
         mark!("lvol-member-suspended");
         self.shared.suspend(disks);
         self.update_closed_disks();
-        {
-            let mut state = self.state.borrow_mut();
-            for unflushed in state.members.take_unflushed(disks) {
-                if !planted!("lvol-unflushed-change-kept") {
-                    state.undo(&unflushed, unflushed.change <= written);
-                }
-            }
-            state.journal.restart();
-        }
+        self.undo_unflushed(disks, written);
+        self.state.borrow_mut().journal.restart();
         self.defer_frees();
         self.rewrite_pages(disks);
+    }
+
+    /// Undoes the changes that name data in the write caches of the disks with these bits. Those up to the
+    /// change `acknowledged` stop their volumes.
+    pub(super) fn undo_unflushed(&self, disks: u64, acknowledged: u64) {
+        let mut state = self.state.borrow_mut();
+        for unflushed in state.members.take_unflushed(disks) {
+            if !planted!("lvol-unflushed-change-kept") {
+                state.undo(&unflushed, unflushed.change <= acknowledged);
+            }
+        }
     }
 
     /// Bits of the suspended members with data of a stopped volume that has no other in-sync replica.
@@ -145,7 +149,8 @@ impl Inner {
         for (index, disk) in self.disks.borrow().iter().enumerate() {
             state.space.set_open(index, disk.is_some() && closed & 1 << index == 0);
         }
-        self.pages.close(closed);
+        // The lead has the root until its successor is written.
+        self.pages.close(closed & !1);
     }
 
     /// Lets the next checkpoint write the pages that lie on closed disks anew, from memory. False if they
@@ -184,15 +189,12 @@ impl Inner {
 }
 
 impl State {
-    /// Logs the changes of a grant whose data is in the write caches of members. Call it after the map
-    /// change.
+    /// Logs the changes of a grant whose data is in write caches. Call it after the map change.
     pub(super) fn note_unflushed(&mut self, open: &OpenGrant) {
         let (change, volume, extent) = (self.journal.last(), open.volume, open.extent);
         for granted in open.chunks.iter().filter(|granted| granted.before != granted.after) {
             let (disk, chunk, before) = (granted.destination().disk(), granted.chunk, granted.before);
-            if disk != 0 {
-                self.members.note_unflushed(Unflushed { disk, change, volume, extent, chunk, before });
-            }
+            self.members.note_unflushed(Unflushed { disk, change, volume, extent, chunk, before });
         }
     }
 

@@ -25,9 +25,9 @@ use crate::support::{
 };
 
 /// Time of any write or flush.
-const STEP: Duration = Duration::from_millis(1);
+pub(crate) const STEP: Duration = Duration::from_millis(1);
 const PAGE: u64 = 4096;
-const EXTENT: u64 = 256 << 10;
+pub(crate) const EXTENT: u64 = 256 << 10;
 
 type Disks = Vec<Arc<dyn BlockDevice>>;
 
@@ -44,11 +44,11 @@ struct Rig {
 }
 
 /// Content of a disk that counts as blank, with old data where extents will be.
-fn used_disk(index: usize) -> Vec<u8> {
-    [vec![0; [5 << 20, 1 << 20][index]], vec![0xaa; 2 << 20], vec![0; 1 << 20]].concat()
+pub(crate) fn used_disk(index: usize) -> Vec<u8> {
+    [vec![0; if index == 1 { 1 << 20 } else { 5 << 20 }], vec![0xaa; 2 << 20], vec![0; 1 << 20]].concat()
 }
 
-fn page(byte: u8) -> Vec<u8> {
+pub(crate) fn page(byte: u8) -> Vec<u8> {
     vec![byte; 4096]
 }
 
@@ -72,7 +72,7 @@ fn with_rig(checksums: bool, test: impl AsyncFnOnce(&Rig) + 'static) {
     });
 }
 
-fn open(handle: &Handle, pool: &Pool, number: u8) -> Bytes {
+pub(crate) fn open(handle: &Handle, pool: &Pool, number: u8) -> Bytes {
     let Some(VolumeStatus::Ready(_, device)) = pool.volume(volume_id(number)) else {
         panic!(
             "volume {number} is {:?} in a pool that is {:?}",
@@ -84,13 +84,13 @@ fn open(handle: &Handle, pool: &Pool, number: u8) -> Bytes {
 }
 
 /// Returns the byte that fills a page of a volume.
-async fn byte_at(handle: &Handle, pool: &Pool, number: u8, offset: u64) -> u8 {
+pub(crate) async fn byte_at(handle: &Handle, pool: &Pool, number: u8, offset: u64) -> u8 {
     let found = open(handle, pool, number).read(offset, 4096).await.unwrap();
     assert!(found == page(found[0]), "volume {number} has mixed bytes at {offset}");
     found[0]
 }
 
-async fn import(handle: &Handle, disks: &[Arc<dyn BlockDevice>]) -> Pool {
+pub(crate) async fn import(handle: &Handle, disks: &[Arc<dyn BlockDevice>]) -> Pool {
     Pool::import(handle, CLUSTER, named_all(disks)).await.unwrap()
 }
 
@@ -105,34 +105,46 @@ impl Rig {
         self.images.iter().map(|image| in_life(image.to_vec(), 1) as _).collect()
     }
 
-    /// Runs `work`, and checks a state that a power failure may leave at each step of the disks. `check` is
-    /// told whether the work had ended.
     async fn crashing(&self, work: impl Future<Output = ()>, check: impl AsyncFn(Disks, bool)) {
-        let (points, recordings) = (Rc::new(RefCell::new(Vec::new())), self.recordings.clone());
-        let (handle, noted) = (self.handle.clone(), Rc::downgrade(&points));
-        drop(self.handle.spawn(async move {
-            while let Some(()) = noted.upgrade().map(|noted| {
-                noted.borrow_mut().push(recordings.each_ref().map(|recording| recording.len()));
-            }) {
-                handle.sleep(STEP / 2).await;
-            }
-        }));
-        work.await;
-        let mut points = Rc::into_inner(points).unwrap().into_inner();
-        let end = self.recordings.each_ref().map(|recording| recording.len());
-        points.push(end);
-        points.dedup();
-        assert!(points.len() > 4, "{points:?}");
-        let mut crashes =
-            [0, 1].map(|at| Crashes::new(&self.recordings[at], used_disk(at), BlockSize::B512, true));
-        let mut random = SeededRandom::new(1);
-        for point in points {
-            let states = crashes.iter_mut().zip(point).map(|(crashes, point)| {
-                crashes.advance(point);
-                Arc::new(crashes.state(&mut random).device.with_cache_lifetime(2)) as _
-            });
-            check(states.collect(), point == end).await;
+        crashing(&self.handle, &self.recordings, work, async |images, has_ended| {
+            check(images.into_iter().map(|image| image as _).collect(), has_ended).await;
+        })
+        .await;
+    }
+}
+
+/// Runs `work`, and checks a state that a power failure may leave at each step of the disks. `check` is told
+/// whether the work had ended.
+pub(crate) async fn crashing(
+    handle: &Handle,
+    recordings: &[Arc<Recording>],
+    work: impl Future<Output = ()>,
+    check: impl AsyncFn(Vec<Arc<ImageDevice>>, bool),
+) {
+    let lengths = |recordings: &[Arc<Recording>]| recordings.iter().map(|it| it.len()).collect::<Vec<_>>();
+    let points = Rc::new(RefCell::new(Vec::new()));
+    let (sleeper, noted, watched) = (handle.clone(), Rc::downgrade(&points), recordings.to_vec());
+    drop(handle.spawn(async move {
+        while let Some(()) = noted.upgrade().map(|noted| noted.borrow_mut().push(lengths(&watched))) {
+            sleeper.sleep(STEP / 2).await;
         }
+    }));
+    work.await;
+    let (mut points, end) = (Rc::into_inner(points).unwrap().into_inner(), lengths(recordings));
+    points.push(end.clone());
+    points.dedup();
+    assert!(points.len() > 4, "{points:?}");
+    let crashes = recordings.iter().enumerate();
+    let mut crashes: Vec<_> = crashes
+        .map(|(at, recording)| Crashes::new(recording, used_disk(at), BlockSize::B512, true))
+        .collect();
+    let mut random = SeededRandom::new(1);
+    for point in points {
+        let states = crashes.iter_mut().zip(&point).map(|(crashes, point)| {
+            crashes.advance(*point);
+            Arc::new(crashes.state(&mut random).device.with_cache_lifetime(2))
+        });
+        check(states.collect(), point == end).await;
     }
 }
 

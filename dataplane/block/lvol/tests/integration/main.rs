@@ -26,6 +26,7 @@ mod rot;
 mod scrub;
 mod stale_disks;
 mod striped;
+mod succession;
 mod support;
 mod syncs;
 mod thin;

@@ -60,6 +60,10 @@ pub(super) struct PoolEntry {
     pub(super) is_emptying: bool,
     /// True if its volumes may keep a disk open that has left it.
     pub(super) holds_former_disk: bool,
+    /// Progress or obstacle of the replacement of its lead.
+    pub(super) succession: Option<Problem>,
+    /// Pool that was closed for a new lead, until that is written.
+    pub(super) retired: Option<PoolClient>,
     pub(super) reimport: Reimport,
 }
 
@@ -96,6 +100,7 @@ impl PoolEntry {
             || self.awaits_renewal(wanted)
             || self.new_disks(wanted).next().is_some()
             || self.is_emptying
+            || self.succession.is_some()
             || !self.departures(wanted).is_empty()
     }
 
@@ -273,7 +278,7 @@ pub(super) fn is_listed(wanted: &DesiredPool, path: &str) -> bool {
     wanted.disks.iter().any(|disk| disk.path == path)
 }
 
-fn failing(watch: &DiskWatch) -> Option<Problem> {
+pub(super) fn failing(watch: &DiskWatch) -> Option<Problem> {
     match watch.health() {
         (DiskHealth::Faulted | DiskHealth::Offline, problem) => problem,
         (DiskHealth::Online | DiskHealth::Suspected, _) => None,

@@ -214,10 +214,14 @@ impl Pools {
         for path in &wanted.former {
             let (disk, report) = open_disk(&*self.disks, path, true, binding).await;
             gathered.is_former_busy |= report.problem.is_some_and(|it| it.reason == Reason::DiskInUse);
-            // The control plane takes the first listed disk for the lead, and so may let the real one go.
+            // The lead stays until a successor is written, unless the pool goes with it.
+            let leads = |label: &Superblock| {
+                (wanted.renewal.is_none() || !own.is_empty())
+                    && own.iter().all(|it: &Superblock| it.role != Role::Lead || it.sequence < label.sequence)
+            };
             if let Some(disk) = disk
                 && let Ok(Some(label)) = label_of(&self.handle, &disk, wanted).await
-                && (label.role == Role::Member || (label.role == Role::Lead && wanted.renewal.is_none()))
+                && (label.role == Role::Member || (label.role == Role::Lead && leads(&label)))
                 && own.iter().all(|other| other.disk != label.disk)
             {
                 own.push(label);

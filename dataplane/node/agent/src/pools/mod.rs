@@ -23,6 +23,7 @@ mod reimport;
 mod renewal;
 mod report;
 mod shares;
+mod succession;
 mod usage;
 
 use std::cell::{Cell, Ref, RefCell};
@@ -51,6 +52,7 @@ use self::members::Gathered;
 use self::open::{Opening, open_disk, open_pool};
 use self::open_error::OpenError;
 use self::shares::Shares;
+pub(crate) use self::succession::Succession;
 pub use self::usage::SpaceCounts;
 use self::usage::Usage;
 pub(crate) use self::usage::stops_rebuilds;
@@ -186,6 +188,7 @@ impl Pools {
         }
         let (handle, owner) = (&self.handle, &self.shares.borrow_mut().assign_owner(name));
         let binding = DiskBinding::new(desired, wanted.driver);
+        self.hand_over(wanted, &binding).await?;
         let Gathered { devices, mut reports, readable: offered, is_former_busy } =
             self.gather_disks(wanted, &binding).await;
         let is_early = self.entry(name).is_some_and(|entry| entry.awaits_claim(&reports));

@@ -257,7 +257,8 @@ fn own_disks(id: PoolId, devices: Vec<PoolDisk>, found: &[Found]) -> Vec<PoolDis
     devices.into_iter().zip(found).filter_map(|(device, found)| own(found).then_some(device)).collect()
 }
 
-/// Leaves out lead disks that are older than `checkpoint`. Fails if no current one remains.
+/// Leaves out copies of the lead that are older than `checkpoint`. Fails if no current lead remains. A former
+/// lead is left to the import, which may know it as a member.
 fn without_old_leads(
     id: PoolId,
     checkpoint: u64,
@@ -279,7 +280,9 @@ fn without_old_leads(
             return Err(OpenError::of_old_copy(&device.name, lead(disk).unwrap_or(0), checkpoint));
         }
     }
-    Ok(devices.into_iter().zip(found).filter(|(_, found)| !is_old(found)).unzip())
+    let current: Vec<_> = found.iter().filter(|it| !is_old(it)).flatten().map(|found| found.disk).collect();
+    let is_copy = |found: &Found| is_old(found) && found.iter().any(|found| current.contains(&found.disk));
+    Ok(devices.into_iter().zip(found).filter(|(_, found)| !is_copy(found)).unzip())
 }
 
 /// Error for disks that hold a whole pool of this cluster. After a recovery of the control plane they may be

@@ -109,6 +109,7 @@ fn warning(
     let is_of_departure = |it: &&Problem| matches!(it.reason, Reason::DiskLeaving | Reason::DiskNotNamed);
     let departure = entry.departures(desired).first().map(Departure::progress);
     dead_member(entry, desired)
+        .or_else(|| entry.succession.clone())
         .or_else(|| departure.map(|progress| failure.filter(is_of_departure).cloned().unwrap_or(progress)))
         .or(unlisted)
         .or_else(|| without_disk(entry, pool, desired))
@@ -152,8 +153,8 @@ pub(super) fn not_in_use(path: &str) -> Problem {
 fn still_in_use(path: &str) -> Problem {
     let message = format!(
         "{path} is a disk of the pool but is no longer listed, and cannot leave it: list it again before the daemon \
-         restarts, or its data may be missing. A disk other than the first can leave a pool that has no cache and \
-         runs on all listed disks"
+         restarts, or its data may be missing. A disk can leave a pool that has no cache and runs on all listed \
+         disks; the disk with its metadata needs a blank one in its place"
     );
     Problem::new(Reason::DiskNotNamed, message)
 }
@@ -237,7 +238,10 @@ fn unlisted_disks<'a>(
         let (health, problem) = watch.health();
         let path = watch.path().to_owned();
         let leaving = departures.iter().find(|departure| departure.name == path).map(Departure::progress);
-        let problem = problem.or(leaving).unwrap_or_else(|| still_in_use(&path));
+        let problem = problem
+            .or(leaving)
+            .or_else(|| entry.and_then(|entry| entry.succession.clone()))
+            .unwrap_or_else(|| still_in_use(&path));
         DiskReport { path, health, capacity: watch.capacity(), problem: Some(problem), nvme: None }
     })
 }

@@ -26,18 +26,29 @@ struct Rig {
     id: Option<PoolId>,
     /// Faults of `/b`.
     faults: Arc<Faults>,
+    /// Faults of `/a`.
+    lead: Arc<Faults>,
 }
 
 impl Rig {
     /// `read` is the time of a read of `/b`.
     async fn new(handle: Handle, read: Duration) -> Self {
+        Self::with_reads(handle, [Duration::ZERO, read]).await
+    }
+
+    /// Same as [`Self::new`], with the times of `/a` and `/b`.
+    async fn with_reads(handle: Handle, reads: [Duration; 2]) -> Self {
         let disk = || in_life(vec![0; 16 << 20], 1);
-        let delays = Delays { read, write: Duration::ZERO, flush: Duration::ZERO };
-        let member = FaultyDevice::new(Arc::new(DelayDevice::new(disk(), delays)));
+        let [first, member] = reads.map(|read| {
+            let delays = Delays { read, write: Duration::ZERO, flush: Duration::ZERO };
+            FaultyDevice::new(Arc::new(DelayDevice::new(disk(), delays)))
+        });
         let (node, faults) = (Rc::new(Node::default()), Arc::clone(member.faults()));
-        node.disks.borrow_mut().extend(["/a", "/new"].map(|path| (path.into(), Ok(disk() as _))));
+        let lead = Arc::clone(first.faults());
+        node.disks.borrow_mut().insert("/a".into(), Ok(Arc::new(first)));
+        node.disks.borrow_mut().insert("/new".into(), Ok(disk()));
         node.disks.borrow_mut().insert("/b".into(), Ok(Arc::new(member)));
-        let mut rig = Self { agent: node.start(&handle).await, handle, node, id: None, faults };
+        let mut rig = Self { agent: node.start(&handle).await, handle, node, id: None, faults, lead };
         rig.agent.apply(rig.listing(1, &["/a", "/b"])).await.unwrap();
         rig.id = settled(&rig.handle, &rig.agent).await.pools[0].id;
         for number in [1, 2] {
@@ -54,6 +65,24 @@ impl Rig {
         let mut state = DesiredNode { volumes: volumes.to_vec().into(), ..on_disks(index, self.id, paths) };
         state.pools[0].may_shrink = true;
         state
+    }
+
+    /// Names `/new` in place of the lead.
+    async fn replace_lead(&self) {
+        let mut replacing = self.listing(3, &["/new", "/b"]);
+        replacing.pools[0].renewal = Some(Renewal::Proposed);
+        self.agent.apply(replacing).await.unwrap();
+    }
+
+    /// Same as [`Self::until`], and the open pool may offer no disk for a new one meanwhile.
+    async fn until_alone(&self, condition: impl Fn(&NodeReport) -> bool) -> NodeReport {
+        let keeps_pool = |report: &NodeReport| {
+            let mut problems = report.pools[0].disks.iter().flat_map(|disk| &disk.problem);
+            let is_open = matches!(report.pools[0].health, PoolHealth::Online | PoolHealth::ReadOnly);
+            assert!(!is_open || problems.all(|problem| problem.reason != Reason::DiskBlank), "{report:?}");
+            condition(report)
+        };
+        self.until(keeps_pool).await
     }
 
     fn bytes(&self, number: u8) -> Bytes {
@@ -116,11 +145,9 @@ fn a_blank_disk_replaces_a_dead_member_alone() {
             replacing.pools[0].renewal = Some(Renewal::Proposed);
             rig.agent.apply(replacing).await.unwrap();
             let is_lost = |report: &NodeReport| {
-                let mut problems = report.pools[0].disks.iter().flat_map(|disk| &disk.problem);
-                assert!(problems.all(|problem| problem.reason != Reason::DiskBlank), "{report:?}");
                 report.settled && matches!(health_of(report, 2), VolumeHealth::Faulted(_))
             };
-            let report = rig.until(is_lost).await;
+            let report = rig.until_alone(is_lost).await;
             assert_eq!(
                 (pool_reason(&report), health_of(&report, 1)),
                 (Some(Reason::DiskLeaving), VolumeHealth::Online)
@@ -261,5 +288,75 @@ fn a_pool_whose_lead_is_no_longer_listed_opens_after_a_restart() {
         let report = rig.until(|report| report.settled && health_of(report, 1) == VolumeHealth::Online).await;
         assert_eq!(pool_reason(&report), Some(Reason::DiskNotNamed));
         assert_eq!(rig.bytes(1).read(0, 4096).await.unwrap(), [1; 4096]);
+    });
+}
+
+#[test]
+fn a_blank_disk_replaces_a_dead_lead_alone() {
+    // The edit may come before the daemon has seen a failure. The old disk may come back.
+    for (is_noticed, returns) in [(true, false), (false, true)] {
+        run(59, async move |handle| {
+            let mut rig = Rig::new(handle, Duration::ZERO).await;
+            rig.node.exclusive.set(true);
+            rig.bytes(2).write(MIB, &[3; 4096]).await.unwrap();
+            rig.lead.inject(Fault::always(OperationKind::Any, IoError::Medium));
+            if is_noticed {
+                rig.bytes(2).flush().await.unwrap_err();
+                rig.until(|report| report.pools[0].disks[0].health == DiskHealth::Faulted).await;
+            }
+            rig.replace_lead().await;
+            let is_replaced = |report: &NodeReport| {
+                matches!(health_of(report, 1), VolumeHealth::Faulted(_))
+                    && health_of(report, 2) == VolumeHealth::Online
+            };
+            let report = rig.until_alone(is_replaced).await;
+            assert_eq!((pool_reason(&report), report.pools[0].id), (Some(Reason::DiskLeaving), rig.id));
+            rig.bytes(2).write_durably(2 * MIB, &[4; 4096]).await.unwrap();
+
+            if returns {
+                rig.lead.clear();
+                rig.agent.apply(rig.listing(4, &["/new", "/b", "/a"])).await.unwrap();
+                rig.until_sound(3).await;
+                assert_eq!(rig.bytes(1).read(0, 4096).await.unwrap(), [1; 4096]);
+            } else {
+                let mut rest = rig.listing(4, &["/new", "/b"]);
+                rest.volumes = vec![rest.volumes[1].clone()].into();
+                rig.agent.apply(DesiredNode { tombstones: vec![tombstone(1, 2)], ..rest }).await.unwrap();
+                rig.until_sound(2).await;
+                rig.lead.clear();
+                rig.restart().await;
+                rig.until_sound(2).await;
+            }
+            for (offset, byte) in [(0, 2), (MIB, 3), (2 * MIB, 4)] {
+                assert_eq!(rig.bytes(2).read(offset, 4096).await.unwrap(), [byte; 4096]);
+            }
+        });
+    }
+}
+
+#[test]
+fn a_working_lead_is_emptied_and_replaced_even_across_a_restart() {
+    run(60, async |handle| {
+        let mut rig = Rig::with_reads(handle, [Duration::from_millis(150), Duration::ZERO]).await;
+        rig.node.exclusive.set(true);
+        for mib in 1..9 {
+            rig.bytes(1).write_durably(mib * MIB, &vec![6; 1 << 20]).await.unwrap();
+            rig.bytes(2).write_durably(mib * MIB, &vec![7; 1 << 20]).await.unwrap();
+        }
+        rig.replace_lead().await;
+        let report =
+            rig.until_alone(|report| report.pools[0].disks[0].problem.is_some() && report.settled).await;
+        assert!(report.pools[0].problem.as_ref().unwrap().message.contains("have room for"), "{report:?}");
+
+        rig.bytes(2).unmap(MIB, 8 * MIB).await.unwrap();
+        rig.until_alone(|report| pool_reason(report) == Some(Reason::DiskLeaving)).await;
+        rig.restart().await;
+        rig.until_alone(|report| report.pools[0].disks.len() == 3).await;
+        rig.until_alone(|report| report.pools[0].disks.len() == 2 && pool_reason(report).is_none()).await;
+        rig.until_sound(2).await;
+        assert_eq!(rig.bytes(1).read(8 * MIB, 4096).await.unwrap(), [6; 4096]);
+        assert_eq!(rig.bytes(2).read(0, 4096).await.unwrap(), [2; 4096]);
+        let former = named("/a", &rig.node.disks.borrow()["/a"].clone().unwrap());
+        assert_eq!(examine(&rig.handle, &former).await.unwrap(), DiskContent::Blank);
     });
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::id::VolumeId;
+use crate::id::{DiskId, VolumeId};
 use crate::layout::Chunk;
 use crate::pool::suspension::indexes;
 
@@ -13,6 +13,8 @@ pub(crate) struct Members {
     /// Bits of the indexes that were vacant at the import. No channel or cache remembers a disk there.
     pub(crate) reusable: u64,
     pub(crate) leaving: Option<Leaving>,
+    /// Disks that were written as the next lead, one for each attempt.
+    pub(crate) successors: Vec<DiskId>,
     /// Undo log, in the order of the changes. A flush empties it, so the size of the journal bounds it.
     unflushed: VecDeque<Unflushed>,
     /// Volumes and the disks that they have left, each with that map change, until a flush of the disk.
@@ -30,7 +32,7 @@ pub(crate) struct Leaving {
     pub(crate) stuck: Option<VolumeId>,
 }
 
-/// Change of a chunk whose data may be only in the write cache of a member.
+/// Change of a chunk whose data may be only in the write cache of a disk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Unflushed {
     pub(crate) disk: usize,
