@@ -123,8 +123,9 @@ impl Applier<'_> {
     }
 }
 
-/// Checks a change to the disks of a non-empty pool. An open pool without a cache may lose any disk but its
-/// first, if the others have room: its node empties the disk, and gives up no data.
+/// Checks a change to the disks of a non-empty pool. An open pool without a cache may lose disks while one
+/// stays, if the others have room: its node empties them, and gives up no data. The first entry needs a new
+/// disk in its place, because it is most likely the lead. The node keeps the real lead in any case.
 ///
 /// Otherwise a disk in service keeps its path. Any other entry can get a new path, because a wrong path
 /// loses nothing and can be corrected. An entry can be removed only if the node has reported that the disk
@@ -149,7 +150,8 @@ fn check_disks(
     let may_shrink = level >= FeatureLevel::DISK_REMOVAL
         && present.cache.is_none()
         && asked.cache.is_none()
-        && present.disks.first().is_some_and(|lead| asked.disks.contains(lead));
+        && gone.len() < present.disks.len()
+        && (named_anew > 0 || present.disks.first().is_some_and(|lead| asked.disks.contains(lead)));
     if let Some(observed) = node.pool(pool).filter(|_| may_shrink && runs) {
         // The size of a new disk is unknown, so only the node can check the room then.
         let emptied: Vec<_> = gone.into_iter().filter(|disk| named_anew == 0 && in_service(disk)).collect();

@@ -118,12 +118,13 @@ impl Node {
     /// does a dead member that the pool goes on without: only the replicas on it are replaced.
     pub(crate) fn concerns_pool(&self, pool: &PoolName, disk: &DiskPath) -> bool {
         let Some((spec, seen)) = self.spec.pools.get(pool).zip(self.pool(pool)) else { return true };
-        let Some(position) = spec.disks.iter().position(|listed| listed == disk) else {
+        if !spec.disks.contains(disk) {
             // The pool's problem shows whether it still depends on the disk.
             return seen.other_disks().is_some() || self.replacements.contains_key(pool);
-        };
+        }
         let is_dead = seen.disks.get(disk).is_some_and(|disk| disk.health == DiskHealth::Faulted);
-        !(position > 0 && is_dead && seen.health == PoolHealth::Online && seen.unfit().is_some())
+        // A pool with a dead lead is never online.
+        !(is_dead && seen.health == PoolHealth::Online && seen.unfit().is_some())
     }
 
     /// Returns the daemon's part in the replacement of a pool.

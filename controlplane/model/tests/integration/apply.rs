@@ -925,6 +925,8 @@ fn a_member_may_leave_an_open_pool_whose_other_disks_have_room() {
     let put = |state: &State, disks: &[&str]| apply(&mut state.clone(), put_disks(disks)).result;
     assert!(put(&state, &["/a"]).is_ok());
     assert!(matches!(put(&state, &["/b"]), Err(Refusal::DiskInService { .. })), "the lead stays");
+    assert!(put(&state, &["/c", "/b"]).is_ok(), "a blank disk takes its place");
+    assert!(matches!(put(&state, &["/c", "/d"]), Err(Refusal::DiskInService { .. })), "no disk stays");
     report(&mut state, PoolHealth::Online, 96);
     let words = put(&state, &["/a"]).unwrap_err().to_string();
     assert!(words.contains("holds 96 MiB, and its other disks have room for 95 MiB"), "{words}");

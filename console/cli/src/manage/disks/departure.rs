@@ -1,7 +1,8 @@
 //! `disk replace` and `disk remove`.
 //!
 //! A member leaves an open pool alone: its node empties it, or the replicas on it are rebuilt. A pool's first
-//! disk holds its root, so the pool goes with it, and is drained first if that disk still works.
+//! disk holds its root, and leaves alone only for a new disk. Otherwise the pool goes with the disk, and is
+//! drained first if that still works.
 
 use std::time::{Duration, Instant};
 
@@ -79,7 +80,7 @@ pub(super) async fn replace(editor: &Editor<'_>, asked: Replacement) -> anyhow::
     if let Some((other, _)) = named.find(|(_, disk)| disk.as_str() == spelled_out(&new)) {
         bail!("pool {other} has {new} already: name a blank disk");
     }
-    let way = member.way(editor.client.cluster_status().await?.level)?;
+    let way = member.way(editor.client.cluster_status().await?.level, true)?;
     if let (Way::Barred(why), false) = (&way, asked.recreate_pool) {
         bail!(
             "{old} cannot be replaced alone, because {why}: with --recreate-pool, the replicas of pool {pool} \
@@ -103,7 +104,7 @@ pub(super) async fn remove(editor: &Editor<'_>, asked: Target) -> anyhow::Result
         return Ok(Vec::new());
     };
     let (name, pool) = (&node.name, member.pool);
-    match member.way(editor.client.cluster_status().await?.level)? {
+    match member.way(editor.client.cluster_status().await?.level, false)? {
         Way::Unused | Way::Alone => {}
         Way::Barred(why) => bail!(
             "{disk} cannot leave pool {pool} alone, because {why}: use `kubectl basalt disk replace`, or drain \
@@ -154,7 +155,7 @@ impl<'a> Member<'a> {
         })
     }
 
-    fn way(&self, level: FeatureLevel) -> anyhow::Result<Way> {
+    fn way(&self, level: FeatureLevel, is_replaced: bool) -> anyhow::Result<Way> {
         let Self { node, pool, spec, path } = *self;
         ensure!(
             node.liveness.is_live(),
@@ -162,15 +163,19 @@ impl<'a> Member<'a> {
         );
         let seen = node.observed.pools.get(pool).and_then(|seen| seen.disks.get(path));
         let has_existed = node.pool_ids.contains_key(pool) || node.replacements.contains_key(pool);
+        let is_first = spec.disks.first() == Some(path);
         Ok(match () {
             () if !has_existed || (self.runs() && seen.is_some_and(|it| it.is_not_the_pools())) => {
                 Way::Unused
             }
             () if spec.disks.len() == 1 => Way::WithPool,
-            () if spec.disks.first() == Some(path) => Way::Barred("it is the pool's first disk"),
+            () if is_first && !is_replaced => Way::Barred("it is the pool's first disk"),
             () if spec.cache.is_some() => Way::Barred("the pool has a cache, which you can remove first"),
             () if level < FeatureLevel::RELEASE_0_4 => Way::Barred("that needs feature level 21"),
             () if !self.runs() => Way::Barred("the pool is not open"),
+            () if is_first && !spec.disks.iter().skip(1).all(|path| Self { path, ..*self }.works()) => {
+                Way::Barred("it is the pool's first disk, and another one does not work")
+            }
             () => Way::Alone,
         })
     }
@@ -288,13 +293,19 @@ mod tests {
     }
 
     #[test]
-    fn only_a_later_disk_of_an_open_pool_leaves_alone() {
+    fn a_disk_of_an_open_pool_leaves_alone_and_the_first_only_for_a_new_one() {
         let (mut node, pool) = running();
-        let at = |node: &Node, disk, level| Member::find(node, disk).unwrap().way(level);
+        let at = |node: &Node, disk, level| Member::find(node, disk).unwrap().way(level, false);
         let way = |node: &Node, disk| at(node, disk, FeatureLevel::SUPPORTED).unwrap();
         assert_eq!(way(&node, "/dev/y"), Way::Alone);
         assert_eq!(way(&node, "/dev/x"), Way::Barred("it is the pool's first disk"));
         assert!(matches!(at(&node, "/dev/y", FeatureLevel::RELEASE_0_3), Ok(Way::Barred(_))));
+        let replaced = |node: &Node| Member::find(node, "/dev/x").unwrap().way(FeatureLevel::SUPPORTED, true);
+        for (health, is_alone) in [(DiskHealth::Online, true), (DiskHealth::Faulted, false)] {
+            let seen = node.observed.pools.get_mut(&pool).unwrap();
+            seen.disks.values_mut().for_each(|disk| disk.health = health);
+            assert_eq!(replaced(&node).unwrap() == Way::Alone, is_alone);
+        }
         node.observed.pools.get_mut(&pool).unwrap().health = PoolHealth::Faulted;
         assert_eq!(way(&node, "/dev/y"), Way::Barred("the pool is not open"));
         node.spec.pools.get_mut(&pool).unwrap().disks.pop();

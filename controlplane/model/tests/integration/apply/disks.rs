@@ -296,6 +296,15 @@ fn a_dead_member_costs_its_replicas_and_not_its_pool() {
 }
 
 #[test]
+fn a_dead_member_that_is_listed_first_is_not_taken_for_the_lead() {
+    let mut played = serving(3, 3);
+    played.name_disks(&["/e", "/d"]);
+    played.show_member(disk(DiskHealth::Faulted, Some("DiskErrors")), Some("DiskMissing"));
+    played.tick(70);
+    assert_eq!(played.reason(0), "", "the pool is not evacuated");
+}
+
+#[test]
 fn an_evacuation_ends_when_its_member_is_left_out() {
     let mut played = serving(3, 2);
     played.name_disks(&["/d", "/e"]);
