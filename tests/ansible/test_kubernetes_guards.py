@@ -302,7 +302,8 @@ def test_without_guards_a_vfio_user_guest_holds_a_running_node_back() -> None:
     ("named", "new", "words"),
     [
         (["/a", "/b"], None, "disk remove --wait --timeout=0s -- n /b"),
-        (["/a", "/b"], "/c", "disk replace --recreate-pool --wait --timeout=0s -- n /b /c"),
+        (["/a", "/b"], "/c", "disk replace --wait --timeout=0s -- n /b /c"),
+        (["/b", "/a"], "/c", "disk replace --wait --timeout=0s -- n /b /c"),
         (["/a"], None, "disk remove --wait --timeout=0s -- n /b"),
     ],
 )
@@ -314,6 +315,15 @@ def test_a_later_disk_leaves_without_a_drain_and_a_second_run_waits_for_it(named
     kube.basalt = lambda *words, **_: asked.append(" ".join(words)) or {"nodes": [{"pools": [known]}]}
     kube_remove.remove_disk(kube, {"status": {"featureLevel": 21}}, "n", "/b")
     assert (asked, kube.commands, kube.warnings) == (["nodes n", words], [], [])
+
+
+def test_a_replacement_reformats_no_other_disk_unasked():
+    item = {"metadata": {"name": "n"}, "spec": {"pools": [{"name": "p", "disks": ["/a", "/b"]}]}}
+    known = {"name": "p", "id": POOL, "provisionedBytes": 1, "health": "Faulted", "disks": []}
+    kube = Canned({STORAGE_NODES: item}, {"nodes": {"nodes": [{"pools": [known]}]}}, pools=[], new_disk="/c")
+    with pytest.raises(KubeError, match="basalt_recreate_pool=true"):
+        kube_remove.remove_disk(kube, {"status": {"featureLevel": 21}}, "n", "/a")
+    assert kube.commands == []
 
 
 def test_a_disk_s_removal_wipes_only_the_pool_that_it_has_emptied_and_no_trash_unasked(monkeypatch):

@@ -115,7 +115,7 @@ def test_the_trash_of_a_pool_goes_only_with_the_typed_name(monkeypatch):
     ("level", "disk", "listed", "expected"),
     [
         (21, "/b", ["/a", "/b"], "disk remove --dry-run -- n /b"),
-        (21, "/a", ["/c", "/b"], "disk replace --recreate-pool --dry-run -- n /a /c"),
+        (21, "/a", ["/c", "/b"], "disk replace --dry-run -- n /a /c"),
         (21, "/a", ["/b"], ""),
         (20, "/b", ["/a"], ""),
     ],
@@ -124,10 +124,19 @@ def test_only_a_disk_that_cannot_leave_alone_has_its_pool_made_again(
     monkeypatch, level, disk, listed, expected
 ):
     monkeypatch.setattr(standalone_remove_disk, "ask", lambda *_: {"cluster": {"featureLevel": level}})
-    pool = {"name": "default", "health": "Online", "disks": [{"path": "/a"}, {"path": "/b"}]}
+    pool = {"name": "default", "id": "1", "health": "Online", "disks": [{"path": "/a"}, {"path": "/b"}]}
     params = {"disk": disk, "new_disk": None, "pools": [{"disks": listed}], "drain_timeout": 1}
-    words = standalone_remove_disk.departure({"name": "n", "pools": [pool]}, pool, params, True)
-    assert " ".join(words or []) == expected
+
+    def words(recreate):
+        asked = params | {"recreate_pool": recreate}
+        return standalone_remove_disk.departure({"name": "n", "pools": [pool]}, pool, asked, True)
+
+    assert " ".join(words(False) or []) == expected
+    if "replace" in expected:
+        pool["health"] = "Faulted"
+        assert "--recreate-pool" in words(True)
+        with pytest.raises(BasaltError, match="basalt_recreate_pool=true"):
+            words(False)
 
 
 def test_a_pulled_disk_is_a_warning_and_another_name_of_a_disk_an_error(tmp_path):

@@ -21,6 +21,10 @@ options:
   new_disk:
     description: Blank disk that replaces O(disk).
     type: str
+  recreate_pool:
+    description: Whether the pool's other disks may be reformatted if O(disk) cannot be replaced alone.
+    type: bool
+    default: false
   disks_are_lost:
     description: Whether a node that is not connected, or a pool that is not online, is declared lost.
     type: bool
@@ -207,10 +211,12 @@ def remove_disk(kube: Kube, cluster: Json, name: str, disk: str) -> None:
     holds_data = bool(known and known["provisionedBytes"])
     is_refused = (state.get("problem") or {}).get("reason") in REFUSALS
     never_joined = is_refused or not (holds_data or (known and known["id"]))
-    if known and not never_joined and departures.leaves_alone(known, disk, level):
+    if known and not never_joined and departures.leaves_alone(known, disk, level, new):
         kube.change(f"disks of pool {pool['name']} of {name}", pool["disks"], disks)
         depart(kube, name, disk, new)
         return
+    if new and not never_joined and len(disks) > 1 and not kube.params.get("recreate_pool"):
+        raise KubeError(departures.recreation_refusal(pool["name"], disk))
     is_faulted = bool(known and known["health"] == "Faulted")
     is_lost = is_faulted and kube.params["disks_are_lost"]
     discards_trash = is_lost or kube.params["destroys_trash"]
@@ -241,7 +247,8 @@ def remove_disk(kube: Kube, cluster: Json, name: str, disk: str) -> None:
 
 def depart(kube: Kube, node: str, disk: str, new: str | None) -> None:
     """Has a disk leave a pool that stays, and waits for that."""
-    words = departures.command(node, disk, new, kube.timeout, kube.check_mode)
+    recreate = bool(kube.params.get("recreate_pool"))
+    words = departures.command(node, disk, new, kube.timeout, kube.check_mode, recreate=recreate)
     kube.basalt(*words, seconds=kube.timeout + COMMAND_SECONDS)
 
 
@@ -346,6 +353,7 @@ def main() -> None:
         "node": {"type": "str", "required": True},
         "disk": {"type": "str"},
         "new_disk": {"type": "str"},
+        "recreate_pool": {"type": "bool", "default": False},
         "disks_are_lost": {"type": "bool", "default": False},
         "destroys_trash": {"type": "bool", "default": False},
         "pools": {"type": "list", "elements": "dict", "default": [], "options": POOL_OPTIONS},

@@ -22,6 +22,10 @@ options:
   new_disk:
     description: Blank disk that replaces O(disk).
     type: str
+  recreate_pool:
+    description: Whether the pool's other disks may be reformatted if O(disk) cannot be replaced alone.
+    type: bool
+    default: false
   pools:
     description: The node's pools in the inventory. A new disk that they have in place of O(disk) replaces it.
     type: list
@@ -75,6 +79,7 @@ OPTIONS: dict[str, Json] = {
     "name": {"type": "str", "required": True},
     "disk": {"type": "str", "required": True},
     "new_disk": {"type": "str"},
+    "recreate_pool": {"type": "bool", "default": False},
     "pools": {"type": "list", "elements": "dict", "default": []},
     "disks_are_lost": {"type": "bool", "default": False},
     "destroys_trash": {"type": "bool", "default": False},
@@ -149,9 +154,13 @@ def departure(node: Json, pool: Json | None, params: Json, check_mode: bool) -> 
                 " run install with -e basalt_replace_disks=true"
             )
         is_due = (bool(new) and level >= departures.LEVEL) or departures.leaves_alone(pool, disk, level)
-    return (
-        departures.command(node["name"], disk, new, params["drain_timeout"], check_mode) if is_due else None
-    )
+        is_alone = len(pool["disks"]) == 1 or departures.leaves_alone(pool, disk, level, new)
+        if new and is_due and pool["id"] and not is_alone and not params["recreate_pool"]:
+            raise BasaltError(departures.recreation_refusal(pool["name"], disk))
+    if not is_due:
+        return None
+    timeout, recreate = params["drain_timeout"], params["recreate_pool"]
+    return departures.command(node["name"], disk, new, timeout, check_mode, recreate=recreate)
 
 
 def check_spelling(disk: str, node: Json) -> list[str]:

@@ -155,3 +155,6 @@ argument_specs:
       basalt_new_disk:
         description: Blank disk that replaces it. The default is a new one in its place in the inventory.
         type: str
+      basalt_recreate_pool:
+        description: Whether the pool's other disks may be reformatted if the disk cannot be replaced alone.
+        type: bool

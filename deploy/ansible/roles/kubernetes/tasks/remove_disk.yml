@@ -19,6 +19,7 @@
     destroys_trash: "{{ basalt_confirm_wipe | string == basalt_cluster_name | string }}"
     disk: "{{ basalt_remove_disk }}"
     new_disk: "{{ basalt_new_disk | default(omit, true) }}"
+    recreate_pool: "{{ basalt_recreate_pool | default(omit) }}"
     pools: "{{ basalt_kubernetes_leaving.pools }}"
   run_once: true
   delegate_to: "{{ basalt_kube_host }}"

@@ -19,6 +19,7 @@
         name: "{{ basalt_node_name }}"
         disk: "{{ basalt_remove_disk }}"
         new_disk: "{{ basalt_new_disk | default(omit, true) }}"
+        recreate_pool: "{{ basalt_recreate_pool | default(omit) }}"
         pools: "{{ basalt_pools }}"
         disks_are_lost: "{{ basalt_disks_are_lost }}"
         destroys_trash: "{{ basalt_wipes }}"
