@@ -54,8 +54,8 @@ impl Pool {
         drop(self.export().await);
         let _lock = GrowthLock::begin(inner)?;
         let earlier = inner.state.borrow().members.successors.clone();
-        if matches!(examine(&inner.handle, &new.disk).await?, DiskContent::Pool(it) if earlier.contains(&it.disk))
-        {
+        let content = examine(&inner.handle, &new.disk).await?;
+        if matches!(content, DiskContent::Pool(found) if earlier.contains(&found.disk)) {
             remove_labels(&inner.handle, &new.disk).await?;
         }
         let (disk, records) = inner.prepare_successor(&new).await?;

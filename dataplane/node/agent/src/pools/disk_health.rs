@@ -316,8 +316,9 @@ impl DiskWatch {
             (health, Some(Problem::new(reason, format!("{path}: {explanation}"))))
         };
         if self.has_undone_writes {
-            let explanation = "the disk has failed with writes that hosts had not flushed, so their volumes are \
-                               stopped: replace it, or if it works, restart the daemon and check their file systems";
+            let explanation = "the disk has failed with writes that hosts had not flushed, so their \
+                               volumes are stopped: replace it, or if it works, restart the daemon and \
+                               check their file systems";
             return lasting(DiskHealth::Faulted, Reason::DiskErrors, explanation);
         }
         if self.is_removed() {

@@ -255,6 +255,19 @@ impl Pools {
     }
 }
 
+/// Refuses to reopen a pool whose lost member has taken acknowledged writes with it. Only a checkpoint finds
+/// that out, and the one of the export would be too late.
+pub(super) async fn check_undone_writes(pool: &PoolClient) -> Result<(), Problem> {
+    if pool.disks().len() > 1 {
+        // A failure shows in the pool's health.
+        drop(pool.outdate_copies().await);
+    }
+    match pool.disks().iter().any(|disk| disk.has_undone_writes) {
+        true => Err(Problem::new(Reason::DiskErrors, "a disk has lost writes: restart the daemon")),
+        false => Ok(()),
+    }
+}
+
 /// Returns the superblock of a disk of the pool, which must take a flush too. An error tells whether the disk
 /// could be read.
 async fn label_of(

@@ -48,7 +48,7 @@ pub use self::cache::{OfflineDisks, OfflineError, cache_settings};
 use self::disk_health::{DiskWatch, POLL_INTERVAL, PROBE_INTERVAL, add_nvme, probe};
 use self::entry::PoolEntry;
 pub(crate) use self::entry::needs_resumption;
-use self::members::Gathered;
+use self::members::{Gathered, check_undone_writes};
 use self::open::{Opening, open_disk, open_pool};
 use self::open_error::OpenError;
 use self::shares::Shares;
@@ -311,6 +311,7 @@ impl Pools {
             tracing::error!(pool = wanted.name, "{}", loss.message);
         } else if let Some(paths) = idle {
             self.find_returned(pool, wanted, &paths, &binding).await?;
+            check_undone_writes(pool).await?;
         } else if driver != wanted.driver {
             self.prepare_driver_change(pool, wanted, &binding).await.map_err(
                 |Problem { reason, message }| {

@@ -153,8 +153,8 @@ pub(super) fn not_in_use(path: &str) -> Problem {
 fn still_in_use(path: &str) -> Problem {
     let message = format!(
         "{path} is a disk of the pool but is no longer listed, and cannot leave it: list it again before the daemon \
-         restarts, or its data may be missing. A disk can leave a pool that has no cache and runs on all listed \
-         disks; the disk with its metadata needs a blank one in its place"
+         restarts, or its data may be missing. A disk can leave a pool that has no cache and runs on all \
+         listed disks; the disk with its metadata needs a blank one in its place"
     );
     Problem::new(Reason::DiskNotNamed, message)
 }

@@ -108,8 +108,7 @@ impl Pools {
         if let Some(cause) = cause {
             let message = format!("the pool's first disk is not replaced ({cause})");
             if !matches!(pool.health(), PoolHealth::ReadOnly(ReadOnlyReason::Exported)) {
-                let remedy =
-                    "name a blank disk that works, and do not restart the daemon, which has the metadata";
+                let remedy = "name a blank disk that works; a restart of the daemon would lose the pool";
                 return Err(Problem::new(Reason::DiskFailed, format!("{message}: {remedy}")));
             }
             tracing::warn!(pool = wanted.name, "{message}");

@@ -9,7 +9,7 @@ use basalt_agent::{
 };
 use basalt_bdev::{IoError, Lba};
 use basalt_desired::Renewal;
-use basalt_device_mem::{DelayDevice, Delays, Fault, Faults, FaultyDevice, OperationKind};
+use basalt_device_mem::{DelayDevice, Delays, Fault, Faults, FaultyDevice, ImageDevice, OperationKind};
 use basalt_ids::PoolId;
 use basalt_lvol::{DiskContent, examine};
 use basalt_reactor::Handle;
@@ -28,6 +28,8 @@ struct Rig {
     faults: Arc<Faults>,
     /// Faults of `/a`.
     lead: Arc<Faults>,
+    /// Medium of `/b`.
+    medium: Arc<ImageDevice>,
 }
 
 impl Rig {
@@ -39,16 +41,17 @@ impl Rig {
     /// Same as [`Self::new`], with the times of `/a` and `/b`.
     async fn with_reads(handle: Handle, reads: [Duration; 2]) -> Self {
         let disk = || in_life(vec![0; 16 << 20], 1);
-        let [first, member] = reads.map(|read| {
+        let medium = disk();
+        let [first, member] = [(disk(), reads[0]), (Arc::clone(&medium), reads[1])].map(|(disk, read)| {
             let delays = Delays { read, write: Duration::ZERO, flush: Duration::ZERO };
-            FaultyDevice::new(Arc::new(DelayDevice::new(disk(), delays)))
+            FaultyDevice::new(Arc::new(DelayDevice::new(disk, delays)))
         });
         let (node, faults) = (Rc::new(Node::default()), Arc::clone(member.faults()));
         let lead = Arc::clone(first.faults());
         node.disks.borrow_mut().insert("/a".into(), Ok(Arc::new(first)));
         node.disks.borrow_mut().insert("/new".into(), Ok(disk()));
         node.disks.borrow_mut().insert("/b".into(), Ok(Arc::new(member)));
-        let mut rig = Self { agent: node.start(&handle).await, handle, node, id: None, faults, lead };
+        let mut rig = Self { agent: node.start(&handle).await, handle, node, id: None, faults, lead, medium };
         rig.agent.apply(rig.listing(1, &["/a", "/b"])).await.unwrap();
         rig.id = settled(&rig.handle, &rig.agent).await.pools[0].id;
         for number in [1, 2] {
@@ -196,21 +199,29 @@ fn a_suspended_member_that_works_again_is_taken_back() {
 
 #[test]
 fn a_volume_that_has_lost_acknowledged_writes_stays_stopped_until_a_restart() {
-    run(58, async |handle| {
-        let mut rig = Rig::new(handle, Duration::ZERO).await;
-        rig.bytes(2).write(8 * MIB, &[3; 4096]).await.unwrap();
-        rig.faults.inject(Fault::always(OperationKind::Any, IoError::Medium));
-        rig.bytes(1).write(MIB, &[4; 4096]).await.unwrap();
-        rig.bytes(1).flush().await.unwrap();
-        rig.faults.clear();
-        rig.handle.sleep(Duration::from_secs(90)).await;
-        let report = rig.until(|report| health_of(report, 1) == VolumeHealth::Online).await;
-        let VolumeHealth::Unavailable(problem) = health_of(&report, 2) else { panic!("{report:?}") };
-        assert!(problem.message.contains("restart the daemon"), "{problem:?}");
-        rig.restart().await;
-        rig.until_sound(2).await;
-        assert_eq!(rig.bytes(2).read(0, 4096).await.unwrap(), [2; 4096]);
-    });
+    // An unplugged disk returns as another device, and no flush has suspended it before.
+    for is_unplugged in [false, true] {
+        run(58, async move |handle| {
+            let mut rig = Rig::new(handle, Duration::ZERO).await;
+            rig.bytes(2).write(8 * MIB, &[3; 4096]).await.unwrap();
+            if is_unplugged {
+                rig.faults.inject(Fault::always(OperationKind::Any, IoError::DeviceGone));
+                rig.node.disks.borrow_mut().insert("/b".into(), Ok(in_life(rig.medium.to_vec(), 2)));
+            } else {
+                rig.faults.inject(Fault::always(OperationKind::Any, IoError::Medium));
+                rig.bytes(1).write(MIB, &[4; 4096]).await.unwrap();
+                rig.bytes(1).flush().await.unwrap();
+                rig.faults.clear();
+            }
+            rig.handle.sleep(Duration::from_secs(90)).await;
+            let report = rig.until(|report| health_of(report, 1) == VolumeHealth::Online).await;
+            let VolumeHealth::Unavailable(problem) = health_of(&report, 2) else { panic!("{report:?}") };
+            assert!(problem.message.contains("restart the daemon"), "{problem:?}");
+            rig.restart().await;
+            rig.until_sound(2).await;
+            assert_eq!(rig.bytes(2).read(0, 4096).await.unwrap(), [2; 4096]);
+        });
+    }
 }
 
 #[test]
