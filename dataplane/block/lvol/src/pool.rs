@@ -8,6 +8,7 @@
 //! | `state` | the parts of the state in memory: journal, checkpoints, grants, space |
 //! | `create`, `grow`, `import`, `isolation`, `import_count` | how a pool comes into service |
 //! | `suspension`, `removal` | how it goes on without a member disk |
+//! | `succession` | how another disk becomes its lead |
 //! | `load`, `journal_replay`, `conversion` | how its stored state is read |
 //! | `volumes`, `deletion`, `snapshots`, `full_copy`, `trash` | operations on volumes |
 //! | `replicas`, `record_pages`, `changes` | state of replicas, and plans of rebuilds |
@@ -67,6 +68,7 @@ mod scrub;
 mod snapshots;
 mod space_waiters;
 mod state;
+mod succession;
 mod suspects;
 mod suspension;
 mod trash;
@@ -196,8 +198,11 @@ enum Volume {
 struct VolumeData {
     record: VolumeRecord,
     map: ExtentMap,
-    /// Mask of the disks that the map may point to.
+    /// Mask of the disks that it depends on: those of its map, and those that the map has left since their
+    /// last flush. A flush of the volume must report their failure, because lost writes may have been copied.
     disks: u64,
+    /// Mask of the disks that it has depended on earlier. Its channels may keep them open.
+    former_disks: u64,
     /// Disk of a concatenated pool from which it takes new space.
     home_disk: Cell<Option<usize>>,
     /// Page with the record and the map's root. `None`: the next checkpoint writes one.
@@ -250,6 +255,9 @@ pub struct DiskStatus {
     pub name: Option<String>,
     /// True if the disk has failed, and the pool goes on without it until its next import.
     pub is_suspended: bool,
+    /// True if that has undone acknowledged writes of a volume that no other replica has. The volume is
+    /// stopped, and the next import would serve its older data.
+    pub has_undone_writes: bool,
 }
 
 impl DiskStatus {
@@ -330,9 +338,14 @@ impl Pool {
         let disks = self.inner.disks.borrow();
         let names = disks.iter().map(|disk| disk.as_ref().map(|disk| disk.name.clone()));
         let records = self.inner.records.borrow();
-        let is_suspended = (0..).map(|index| self.inner.shared.suspended() & 1_u64 << index != 0);
-        let all = records.iter().zip(names).zip(is_suspended);
-        all.map(|((record, name), is_suspended)| DiskStatus { record: *record, name, is_suspended }).collect()
+        let (suspended, undone) = (self.inner.shared.suspended(), self.inner.disks_with_undone_writes());
+        let status = |((record, name), index): ((&DiskRecord, _), u32)| DiskStatus {
+            record: *record,
+            name,
+            is_suspended: suspended & 1 << index != 0,
+            has_undone_writes: undone & 1 << index != 0,
+        };
+        records.iter().zip(names).zip(0..).map(status).collect()
     }
 
     /// Highest desired-state revision that the pool knows.
@@ -375,8 +388,9 @@ impl VolumeData {
             coverage: Rc::default(),
             walked: Walked::default(),
             record,
+            disks: map.disks(),
+            former_disks: 0,
             map,
-            disks: 0,
             home_disk: Cell::new(None),
             page,
             device: None,

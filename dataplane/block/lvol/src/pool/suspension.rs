@@ -11,19 +11,21 @@
 //! data are undone, as a power failure would undo them. Their old chunks are intact, because these changes
 //! were never durable. No journal group is written until the checkpoint with the undone state is durable.
 //!
-//! The requests that wait for an undone change fail. A change that was acknowledged is undone only if its
-//! disk cannot be read either, and its volume then serves nothing more. A disk that can be read probably has
-//! the data, so it is not suspended, and the pool becomes read-only.
+//! The requests that wait for an undone change fail. A change that was acknowledged is undone only if a
+//! further flush of its disk fails too, and its volume then serves nothing more.
+
+use std::sync::atomic::Ordering;
 
 use basalt_clock::{mark, planted};
 use futures::future::join_all;
 
+use super::replicas::has_lost_writes;
 use super::state::{OpenGrant, Unflushed, Until};
-use super::{Inner, Pool, State, Volume};
+use super::{Inner, Pool, State, Volume, VolumeData};
 use crate::error::DiskFault;
 use crate::extent_map::Rewrite;
 use crate::id::VolumeId;
-use crate::layout::{DISKS_MAX, PAGE_BYTES};
+use crate::layout::DISKS_MAX;
 
 /// Failure of some disks in one step.
 pub(super) struct Failed {
@@ -85,37 +87,54 @@ impl Inner {
         let flushes = present.map(async |(index, disk)| (index, disk.flush().await));
         let flushed = Failed::among(join_all(flushes).await);
         let failed = flushed.as_ref().err().map_or(0, |failed| failed.disks);
-        self.state.borrow_mut().members.note_flushed(disks & !failed, change);
+        let mut state = self.state.borrow_mut();
+        state.members.note_flushed(disks & !failed, change);
+        state.release_left(disks & !failed & !self.shared.suspended(), change);
         flushed
     }
 
-    /// Suspends members, unless that would give up acknowledged writes which a disk may still have. The
-    /// caller holds the locks of checkpoints and of the journal until the next checkpoint is durable.
-    pub(super) async fn suspend(&self, disks: u64) -> bool {
+    /// Suspends members. The caller holds the locks of checkpoints and of the journal until the next
+    /// checkpoint is durable.
+    pub(super) async fn suspend(&self, disks: u64) {
         let written = self.state.borrow().journal.reached(Until::Written);
-        for index in indexes(disks) {
-            let has_acknowledged = self.state.borrow().members.has_unflushed(index, written);
-            if let Some(disk) = self.disk(index).filter(|_| has_acknowledged)
-                && disk.read(0, PAGE_BYTES as u64).await.is_ok()
-            {
-                return false;
-            }
-        }
+        let has_acknowledged = |disk: &usize| self.state.borrow().members.has_unflushed(*disk, written);
+        let is_intact = |disk: &usize| self.disk(*disk).is_some_and(|io| !has_lost_writes(&*io.device));
+        let cached = indexes(disks).filter(has_acknowledged).filter(is_intact).map(|disk| 1 << disk).sum();
+        // A disk that has only refused a page may still flush. After a failure its changes are undone below.
+        drop(self.flush_chosen(cached).await);
         mark!("lvol-member-suspended");
         self.shared.suspend(disks);
         self.update_closed_disks();
-        {
-            let mut state = self.state.borrow_mut();
-            for unflushed in state.members.take_unflushed(disks) {
-                if !planted!("lvol-unflushed-change-kept") {
-                    state.undo(&unflushed, unflushed.change <= written);
-                }
-            }
-            state.journal.restart();
-        }
+        self.undo_unflushed(disks, written);
+        self.state.borrow_mut().journal.restart();
         self.defer_frees();
         self.rewrite_pages(disks);
-        true
+    }
+
+    /// Undoes the changes that name data in the write caches of the disks with these bits. Those up to the
+    /// change `acknowledged` stop their volumes.
+    pub(super) fn undo_unflushed(&self, disks: u64, acknowledged: u64) {
+        let mut state = self.state.borrow_mut();
+        for unflushed in state.members.take_unflushed(disks) {
+            if !planted!("lvol-unflushed-change-kept") {
+                state.undo(&unflushed, unflushed.change <= acknowledged);
+            }
+        }
+    }
+
+    /// Bits of the suspended members with data of a stopped volume that has no other in-sync replica.
+    pub(super) fn disks_with_undone_writes(&self) -> u64 {
+        let (state, suspended) = (self.state.borrow(), self.shared.suspended());
+        if suspended == 0 {
+            return 0;
+        }
+        let has_peer = |data: &VolumeData| {
+            let stored = data.record_pages.as_ref().map(|pages| pages.stored.borrow());
+            stored.is_some_and(|stored| stored.record.as_ref().is_some_and(|it| it.members.len() > 1))
+        };
+        let stopped = state.volumes.values().filter_map(Volume::data).filter(|data| data.is_rolled_back());
+        let served = stopped.filter(|data| !data.record.flags.hidden && !has_peer(data));
+        served.fold(0, |disks, data| disks | data.disks) & suspended
     }
 
     /// Bits of the members that are suspended or avoided.
@@ -130,7 +149,8 @@ impl Inner {
         for (index, disk) in self.disks.borrow().iter().enumerate() {
             state.space.set_open(index, disk.is_some() && closed & 1 << index == 0);
         }
-        self.pages.close(closed);
+        // The lead has the root until its successor is written.
+        self.pages.close(closed & !1);
     }
 
     /// Lets the next checkpoint write the pages that lie on closed disks anew, from memory. False if they
@@ -169,14 +189,24 @@ impl Inner {
 }
 
 impl State {
-    /// Logs the changes of a grant whose data is in the write caches of members. Call it after the map
-    /// change.
+    /// Logs the changes of a grant whose data is in write caches. Call it after the map change.
     pub(super) fn note_unflushed(&mut self, open: &OpenGrant) {
         let (change, volume, extent) = (self.journal.last(), open.volume, open.extent);
         for granted in open.chunks.iter().filter(|granted| granted.before != granted.after) {
             let (disk, chunk, before) = (granted.destination().disk(), granted.chunk, granted.before);
-            if disk != 0 {
-                self.members.note_unflushed(Unflushed { disk, change, volume, extent, chunk, before });
+            self.members.note_unflushed(Unflushed { disk, change, volume, extent, chunk, before });
+        }
+    }
+
+    /// Ends the dependence on the disks with these bits for the volumes that have left them before a flush,
+    /// which began after a map change. The end of an open grant brings its disk back.
+    fn release_left(&mut self, disks: u64, change: u64) {
+        for (volume, disk) in self.members.take_left(disks, change) {
+            let Some(data) = self.volumes.get_mut(&volume).and_then(Volume::data_mut) else { continue };
+            let left = 1 << disk & data.disks & !data.map.disks();
+            (data.disks, data.former_disks) = (data.disks & !left, data.former_disks | left);
+            if let Some(device) = &data.device {
+                device.shared().disks_used.fetch_and(!left, Ordering::AcqRel);
             }
         }
     }

@@ -23,6 +23,7 @@ mod reimport;
 mod renewal;
 mod report;
 mod shares;
+mod succession;
 mod usage;
 
 use std::cell::{Cell, Ref, RefCell};
@@ -47,10 +48,11 @@ pub use self::cache::{OfflineDisks, OfflineError, cache_settings};
 use self::disk_health::{DiskWatch, POLL_INTERVAL, PROBE_INTERVAL, add_nvme, probe};
 use self::entry::PoolEntry;
 pub(crate) use self::entry::needs_resumption;
-use self::members::Gathered;
+use self::members::{Gathered, check_undone_writes};
 use self::open::{Opening, open_disk, open_pool};
 use self::open_error::OpenError;
 use self::shares::Shares;
+pub(crate) use self::succession::Succession;
 pub use self::usage::SpaceCounts;
 use self::usage::Usage;
 pub(crate) use self::usage::stops_rebuilds;
@@ -186,6 +188,7 @@ impl Pools {
         }
         let (handle, owner) = (&self.handle, &self.shares.borrow_mut().assign_owner(name));
         let binding = DiskBinding::new(desired, wanted.driver);
+        self.hand_over(wanted, &binding).await?;
         let Gathered { devices, mut reports, readable: offered, is_former_busy } =
             self.gather_disks(wanted, &binding).await;
         let is_early = self.entry(name).is_some_and(|entry| entry.awaits_claim(&reports));
@@ -308,6 +311,7 @@ impl Pools {
             tracing::error!(pool = wanted.name, "{}", loss.message);
         } else if let Some(paths) = idle {
             self.find_returned(pool, wanted, &paths, &binding).await?;
+            check_undone_writes(pool).await?;
         } else if driver != wanted.driver {
             self.prepare_driver_change(pool, wanted, &binding).await.map_err(
                 |Problem { reason, message }| {
