@@ -3,14 +3,11 @@
 use super::Applier;
 use crate::command::{FeatureLevel, Receipt};
 use crate::ids::{Bytes, DiskPath, NodeName, PoolName, VolumeId};
-use crate::nodes::{DiskObserved, Node, NodeSpec, PoolSpec, Tombstone};
+use crate::nodes::{DiskObserved, Node, NodeSpec, PoolSpec, Tombstone, space};
 use crate::old_levels::OldRule;
 use crate::refusal::Refusal;
 use crate::trash::Trashed;
 use basalt_desired::{DiskHealth, PoolHealth};
-
-/// One in this many bytes of a pool takes no first writes (docs/internals/disk-format.md, "The trash").
-const RESERVE_SHARE: u64 = 20;
 
 impl Applier<'_> {
     /// Refuses a specification that removes a non-empty pool, or a disk that such a pool needs.
@@ -157,7 +154,7 @@ fn check_disks(
         let emptied: Vec<_> = gone.into_iter().filter(|disk| named_anew == 0 && in_service(disk)).collect();
         let sizes = emptied.iter().filter_map(|disk| seen(disk)).map(|disk| disk.capacity.0);
         let rest = sizes.fold(observed.capacity.0, u64::saturating_sub);
-        let (used, room) = (observed.used, Bytes(rest - rest / RESERVE_SHARE));
+        let (used, room) = (observed.used, Bytes(rest / 100 * space::FULL));
         return emptied.first().filter(|_| used > room).map_or(Ok(()), |disk| {
             let (node, pool, disk) = (node.name.clone(), pool.clone(), (*disk).clone());
             Err(Refusal::DisksTooSmall { node, pool, disk, used, room })

@@ -170,6 +170,7 @@ async fn close_to_reopen(
     if let Err(reason) = pool.export().await {
         tracing::warn!(pool = wanted.name, "closed the pool uncleanly: {reason}");
     }
+    node.pools.keep_stopped(pool).await;
     close_cache.await;
     Ok(())
 }
@@ -226,6 +227,7 @@ async fn provision(
     if let Some(VolumeStatus::Trash(_)) = pool.volume(wanted.id) {
         restore_from_trash(&pool, wanted).await?;
     }
+    node.pools.check_running(&pool, wanted.id)?;
     if awaits_seal(&pool, wanted) || is_expended(&pool, wanted) {
         return Ok(None);
     }

@@ -164,6 +164,9 @@ impl<'a> Member<'a> {
         let seen = node.observed.pools.get(pool).and_then(|seen| seen.disks.get(path));
         let has_existed = node.pool_ids.contains_key(pool) || node.replacements.contains_key(pool);
         let is_first = spec.disks.first() == Some(path);
+        let has_leftovers = |seen: &basalt_model::PoolObserved| {
+            seen.cache.is_some() || seen.disks.keys().any(|path| !spec.disks.contains(path))
+        };
         Ok(match () {
             () if !has_existed || (self.runs() && seen.is_some_and(|it| it.is_not_the_pools())) => {
                 Way::Unused
@@ -171,10 +174,13 @@ impl<'a> Member<'a> {
             () if spec.disks.len() == 1 => Way::WithPool,
             () if is_first && !is_replaced => Way::Barred("it is the pool's first disk"),
             () if spec.cache.is_some() => Way::Barred("the pool has a cache, which you can remove first"),
-            () if level < FeatureLevel::RELEASE_0_4 => Way::Barred("that needs feature level 21"),
+            () if level < FeatureLevel::DISK_REMOVAL => Way::Barred("that needs feature level 21"),
             () if !self.runs() => Way::Barred("the pool is not open"),
             () if is_first && !spec.disks.iter().skip(1).all(|path| Self { path, ..*self }.works()) => {
                 Way::Barred("it is the pool's first disk, and another one does not work")
+            }
+            () if is_first && node.pool(pool).is_some_and(has_leftovers) => {
+                Way::Barred("it is the pool's first disk, and a former disk or cache has not left yet")
             }
             () => Way::Alone,
         })

@@ -20,6 +20,7 @@ use super::grow::GrowthLock;
 use super::import_count::next_generation;
 use super::page_encoder::{PageBytes, PageEncoder};
 use super::replicas::has_lost_writes;
+use super::state::Until;
 use super::{Inner, Pool, Volume};
 use crate::disk::{DiskContent, examine, remove_labels};
 use crate::error::{DiskRefusal, GrowError, ReadOnlyReason};
@@ -134,7 +135,8 @@ impl Inner {
     ) -> Result<bool, GrowError> {
         let _locks = (self.checkpoint_lock.lock().await, self.journal_lock.lock().await);
         if has_lost_writes(&*self.lead().device) || self.flush_chosen(1).await.is_err() {
-            self.undo_unflushed(1, 0);
+            let written = self.state.borrow().journal.reached(Until::Written);
+            self.undo_unflushed(1, written);
         }
         let (last, import_count) = {
             let mut state = self.state.borrow_mut();

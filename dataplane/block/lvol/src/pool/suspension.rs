@@ -60,6 +60,12 @@ pub(super) fn indexes(disks: u64) -> impl Iterator<Item = usize> {
 }
 
 impl Pool {
+    /// Returns the volumes whose hosts would find older data after an import than they have written.
+    #[must_use]
+    pub fn stopped_volumes(&self) -> Vec<VolumeId> {
+        self.inner.state.borrow().stopped().map(|(id, _)| id).collect()
+    }
+
     /// Keeps new data and metadata off the members with these bits, and lets all others take them again. It
     /// is for disks that were found dead: the flush of a disk without a write cache never fails.
     pub fn avoid_disks(&self, disks: u64) {
@@ -128,13 +134,7 @@ impl Inner {
         if suspended == 0 {
             return 0;
         }
-        let has_peer = |data: &VolumeData| {
-            let stored = data.record_pages.as_ref().map(|pages| pages.stored.borrow());
-            stored.is_some_and(|stored| stored.record.as_ref().is_some_and(|it| it.members.len() > 1))
-        };
-        let stopped = state.volumes.values().filter_map(Volume::data).filter(|data| data.is_rolled_back());
-        let served = stopped.filter(|data| !data.record.flags.hidden && !has_peer(data));
-        served.fold(0, |disks, data| disks | data.disks) & suspended
+        state.stopped().fold(0, |disks, (_, data)| disks | data.disks) & suspended
     }
 
     /// Bits of the members that are suspended or avoided.
@@ -189,6 +189,16 @@ impl Inner {
 }
 
 impl State {
+    /// Returns the volumes that have lost an acknowledged write, and have no other in-sync replica.
+    fn stopped(&self) -> impl Iterator<Item = (VolumeId, &VolumeData)> {
+        let has_peer = |data: &VolumeData| {
+            let stored = data.record_pages.as_ref().map(|pages| pages.stored.borrow());
+            stored.is_some_and(|stored| stored.record.as_ref().is_some_and(|it| it.members.len() > 1))
+        };
+        let all = self.volumes.iter().filter_map(|(id, volume)| Some((*id, volume.data()?)));
+        all.filter(move |(_, data)| data.is_rolled_back() && !data.record.flags.hidden && !has_peer(data))
+    }
+
     /// Logs the changes of a grant whose data is in write caches. Call it after the map change.
     pub(super) fn note_unflushed(&mut self, open: &OpenGrant) {
         let (change, volume, extent) = (self.journal.last(), open.volume, open.extent);

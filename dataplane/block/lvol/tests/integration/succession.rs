@@ -117,6 +117,7 @@ fn a_dead_lead_is_replaced_from_memory_and_outranked_before_space_is_reused() {
         assert!(two.flush().await.is_err() && matches!(pool.health(), PoolHealth::ReadOnly(_)));
         let work = async {
             rig.hand_over().await.unwrap();
+            assert_eq!(pool.stopped_volumes(), [volume_id(1)]);
             let pool = rig.import(&[NEW, MEMBER]).await.unwrap();
             assert_eq!(byte_at(handle, &pool, 2, EXTENT).await, 6);
             let isolated = pool.volume(volume_id(1));

@@ -255,6 +255,25 @@ impl Pools {
     }
 }
 
+impl Pools {
+    /// Keeps the volumes of a closed pool stopped that have lost acknowledged writes. Hosts take a reopening
+    /// for a pause, and would go on with older data.
+    pub(crate) async fn keep_stopped(&self, pool: &PoolClient) {
+        let stopped = pool.call(async |pool| pool.stopped_volumes()).await;
+        self.stopped.borrow_mut().extend(stopped);
+    }
+
+    /// Fails for a volume that is kept stopped. One that is isolated has a problem of its own.
+    pub(crate) fn check_running(&self, pool: &PoolClient, id: VolumeId) -> Result<(), Problem> {
+        let message = "it has lost unflushed writes with a disk: stop its hosts, and restart the daemon";
+        match self.stopped.borrow().contains(&id) && matches!(pool.volume(id), Some(VolumeStatus::Ready(..)))
+        {
+            true => Err(Problem::new(Reason::IoError, message)),
+            false => Ok(()),
+        }
+    }
+}
+
 /// Refuses to reopen a pool whose lost member has taken acknowledged writes with it. Only a checkpoint finds
 /// that out, and the one of the export would be too late.
 pub(super) async fn check_undone_writes(pool: &PoolClient) -> Result<(), Problem> {

@@ -27,7 +27,7 @@ mod succession;
 mod usage;
 
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,6 +94,8 @@ pub(crate) struct Pools {
     hot_bytes_max: u64,
     shares: RefCell<Shares>,
     entries: RefCell<BTreeMap<String, PoolEntry>>,
+    /// Volumes that have lost acknowledged writes when their pool was closed.
+    stopped: RefCell<BTreeSet<VolumeId>>,
     usage: RefCell<Usage>,
     next_poll: Cell<Instant>,
     /// Time at which faulted disks are probed again.
@@ -109,6 +111,7 @@ impl Pools {
             hot_bytes_max: config.mirror.hot_bytes_max,
             shares: RefCell::new(Shares::new(config)),
             entries: RefCell::default(),
+            stopped: RefCell::default(),
             usage: RefCell::new(Usage::new(config.sweep_step)),
             next_poll: Cell::new(Instant::ORIGIN),
             next_probe: Cell::new(handle.now()),

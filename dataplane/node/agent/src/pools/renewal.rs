@@ -82,7 +82,7 @@ impl Pools {
             let (disk, mut report) = open_disk(&*self.disks, &path, true, &binding).await;
             let is_blank = !blank_disks(&self.handle, wanted, disk.as_slice()).await.is_empty();
             self.update(&wanted.name, |entry| {
-                if is_blank {
+                if is_blank && !entry.pool.as_ref().is_some_and(|pool| entry.may_replace_lead(pool, wanted)) {
                     mark_blank(&mut report);
                 } else if report.problem.is_none() && !entry.runs_on(&path) {
                     (report.health, report.problem) = (DiskHealth::Offline, Some(not_in_use(&path)));

@@ -25,7 +25,7 @@ pub(crate) enum Succession {
 
 impl PoolEntry {
     /// True if the lead is no longer listed, and the open pool could go on with another one.
-    fn may_replace_lead(&self, pool: &PoolClient, wanted: &DesiredPool) -> bool {
+    pub(super) fn may_replace_lead(&self, pool: &PoolClient, wanted: &DesiredPool) -> bool {
         let members = || self.watches.iter().filter(|watch| watch.path() != self.lead);
         let is_damaged = |(_, status): &(_, VolumeStatus)| matches!(status, VolumeStatus::Isolated(..));
         (wanted.may_shrink, wanted.id, wanted.renewal) == (true, Some(pool.id()), Some(Renewal::Proposed))
@@ -88,8 +88,9 @@ impl Pools {
             return Ok(());
         };
         let names: Vec<_> = pool.disks().into_iter().filter_map(|disk| disk.name).collect();
-        let is_wanted =
-            wanted.id == Some(pool.id()) && names.first().is_some_and(|it| !is_listed(wanted, it));
+        let is_saved = || matches!(pool.health(), PoolHealth::ReadOnly(ReadOnlyReason::Exported));
+        let is_wanted = wanted.id == Some(pool.id())
+            && !(is_saved() && names.first().is_some_and(|it| is_listed(wanted, it)));
         let mut cause = is_wanted.then(|| "no new disk is listed".to_owned());
         for path in wanted.disks.iter().map(|disk| &disk.path).filter(|it| is_wanted && !names.contains(it)) {
             cause = match open_disk(&*self.disks, path, false, binding).await {
@@ -107,12 +108,14 @@ impl Pools {
         }
         if let Some(cause) = cause {
             let message = format!("the pool's first disk is not replaced ({cause})");
-            if !matches!(pool.health(), PoolHealth::ReadOnly(ReadOnlyReason::Exported)) {
-                let remedy = "name a blank disk that works; a restart of the daemon would lose the pool";
+            if !is_saved() {
+                let remedy = "name a blank disk that works, by a new path; a restart of the daemon loses \
+                              the pool unless the old disk works again";
                 return Err(Problem::new(Reason::DiskFailed, format!("{message}: {remedy}")));
             }
             tracing::warn!(pool = wanted.name, "{message}");
         }
+        self.keep_stopped(&pool).await;
         self.update(&wanted.name, |entry| entry.retired = None);
         Ok(())
     }

@@ -371,3 +371,21 @@ fn a_working_lead_is_emptied_and_replaced_even_across_a_restart() {
         assert_eq!(examine(&rig.handle, &former).await.unwrap(), DiskContent::Blank);
     });
 }
+
+#[test]
+fn a_volume_that_has_lost_acknowledged_writes_with_the_lead_stays_stopped() {
+    run(61, async |handle| {
+        let mut rig = Rig::new(handle, Duration::ZERO).await;
+        rig.bytes(1).write(8 * MIB, &[3; 4096]).await.unwrap();
+        rig.lead.inject(Fault::always(OperationKind::Any, IoError::Medium));
+        rig.replace_lead().await;
+        rig.until_alone(|report| matches!(health_of(report, 1), VolumeHealth::Faulted(_))).await;
+        rig.lead.clear();
+        rig.agent.apply(rig.listing(4, &["/new", "/b", "/a"])).await.unwrap();
+        let is_stopped = |report: &NodeReport| matches!(health_of(report, 1), VolumeHealth::Unavailable(it) if it.message.contains("has lost unflushed"));
+        rig.until(|report| is_stopped(report) && health_of(report, 2) == VolumeHealth::Online).await;
+        rig.restart().await;
+        rig.until_sound(3).await;
+        assert_eq!(rig.bytes(1).read(0, 4096).await.unwrap(), [1; 4096]);
+    });
+}
