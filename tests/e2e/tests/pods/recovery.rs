@@ -5,6 +5,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use basalt_e2e::pods::{Pods, TESTS, TestClaim, Writer, wait_until};
 
+use crate::moving::Plugin;
+
 /// Longest time from a node's `NotReady` until its pod runs elsewhere.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(60);
 
@@ -51,7 +53,8 @@ pub(super) fn a_read_only_mount(pods: &Pods) -> Result<()> {
     };
     has_event("MountFailed")?;
     // The pod is too young for a restart, so the problem lasts.
-    let found = pods.basalt(&["doctor"]).unwrap_or_else(|error| format!("{error:#}"));
+    let home = tempfile::tempdir()?;
+    let found = Plugin { pods, home: home.path() }.shell("! kubectl-basalt doctor")?;
     ensure!(found.contains("MountFailed"), "{found}");
     has_event("PodRestarted")?;
     writer.next_record(&[NODE])?;

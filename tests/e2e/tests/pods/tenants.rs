@@ -22,7 +22,10 @@ pub(super) fn a_quota(pods: &Pods) -> Result<()> {
         Ok(())
     })?;
     let table = pods.basalt(&["quota"])?;
-    ensure!(table.lines().any(|line| line.starts_with("tests") && line.contains("384")), "{table}");
+    ensure!(
+        table.lines().any(|line| line.trim_start().starts_with("tests") && line.contains("384")),
+        "{table}"
+    );
     pods.basalt(&["quota", "remove", "tests"])?;
     until_running(pods, &pod)
 }

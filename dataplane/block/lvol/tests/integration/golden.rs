@@ -41,7 +41,11 @@ async fn image_of(handle: &Handle, disks: &[Arc<dyn BlockDevice>]) -> Vec<u8> {
     image
 }
 
-pub(crate) async fn disks_of(handle: &Handle, image: &[u8], sizes: [u64; 2]) -> [Arc<dyn BlockDevice>; 2] {
+pub(crate) async fn disks_of<const N: usize>(
+    handle: &Handle,
+    image: &[u8],
+    sizes: [u64; N],
+) -> [Arc<dyn BlockDevice>; N] {
     let disks = sizes.map(ram);
     for record in image.chunks(16 + PAGE) {
         let disk = usize::try_from(u64::from_le_bytes(record[..8].try_into().unwrap())).unwrap();
@@ -54,12 +58,21 @@ pub(crate) async fn disks_of(handle: &Handle, image: &[u8], sizes: [u64; 2]) -> 
 /// Reads the golden image of a pool. `BASALT_WRITE_GOLDEN=1` writes it if the file is missing, and never
 /// replaces one. Most images are of earlier releases, so `make` tells their history but gives other bytes.
 fn golden<F: Future<Output = ()> + 'static>(name: &str, make: fn(Handle, Pool) -> F) -> Vec<u8> {
+    golden_with(name, DISKS, async move |handle, pool, _| make(handle, pool).await)
+}
+
+/// Same as [`golden`], with further disks beside the two of the pool.
+fn golden_with<const N: usize>(
+    name: &str,
+    sizes: [u64; N],
+    make: impl AsyncFnOnce(Handle, Pool, &[Arc<dyn BlockDevice>]) + 'static,
+) -> Vec<u8> {
     let path = path(name);
     if !path.exists() && std::env::var_os("BASALT_WRITE_GOLDEN").is_some() {
         let image = run(1, move |handle| async move {
-            let disks = DISKS.map(ram);
-            let pool = create(&handle, &disks).await.unwrap();
-            make(handle.clone(), pool).await;
+            let disks = sizes.map(ram);
+            let pool = create(&handle, &disks[..2]).await.unwrap();
+            make(handle.clone(), pool, &disks).await;
             image_of(&handle, &disks).await
         });
         std::fs::write(&path, image).unwrap();
@@ -290,6 +303,33 @@ fn a_pool_with_a_vacant_index_is_still_read() {
         assert!(pool.disks()[1].record.is_vacant() && !pool.disks()[1].is_missing());
         let Some(VolumeStatus::Ready(_, device)) = pool.volume(volume_id(2)) else { panic!("it was moved") };
         assert_eq!(Bytes::open(&handle, &*device).read(0, PAGE).await.unwrap(), [2; PAGE]);
+    });
+}
+
+#[test]
+fn a_pool_whose_former_lead_is_a_member_is_still_read() {
+    const SIZES: [u64; 3] = [DISKS[0], DISKS[1], DISKS[0]];
+    let image = golden_with("v1-new-lead.pages", SIZES, async |handle, pool, disks| {
+        for number in [1, 2] {
+            let device = pool.create_volume(thin(number, MIB)).await.unwrap();
+            Bytes::open(&handle, &*device).write_durably(0, &[number; PAGE]).await.unwrap();
+        }
+        pool.export().await.unwrap();
+        let pool = Pool::import(&handle, CLUSTER, named_all(&disks[..2])).await.unwrap();
+        pool.hand_over(crate::support::new_disk("new", Arc::clone(&disks[2]))).await.unwrap();
+        Pool::import(&handle, CLUSTER, named_all(disks)).await.unwrap().export().await.unwrap();
+    });
+    run(5, |handle| async move {
+        let disks = disks_of(&handle, &image, SIZES).await;
+        assert_eq!(inspect(&handle, named_all(&disks)).await.unwrap().import_count >> 20, 1);
+        let pool = Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap();
+        assert_eq!(pool.disks().len(), 3);
+        for number in [1, 2] {
+            let Some(VolumeStatus::Ready(_, device)) = pool.volume(volume_id(number)) else {
+                panic!("isolated")
+            };
+            assert_eq!(Bytes::open(&handle, &*device).read(0, PAGE).await.unwrap(), [number; PAGE]);
+        }
     });
 }
 
