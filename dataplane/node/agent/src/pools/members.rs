@@ -180,7 +180,9 @@ impl Pools {
                 Ok(Removal::Done { is_held }) => {
                     tracing::info!(disk = departure.name, pool = wanted.name, "removed a disk from the pool");
                     self.update(&wanted.name, |entry| {
-                        entry.holds_former_disk |= is_held && !departure.is_dead
+                        entry.holds_former_disk |= is_held && !departure.is_dead;
+                        // The disk's switch would keep it open.
+                        entry.cache.follow(pool);
                     });
                 }
                 Err(error) => result = result.and(Err(departure.problem(&error))),
