@@ -22,15 +22,12 @@ pub const UNREACHABLE: &[(&str, &str)] = &[
     ),
     ("lvol-brought-together", "hosts do not compare and write; the tests of dataplane/block/lvol reach it"),
     ("lvol-discarded", "hosts discard less than a piece; the tests of dataplane/block/lvol reach it"),
-    ("lvol-disk-added", "few runs name a disk later; the tests of dataplane/block/lvol reach it"),
+    ("lvol-disk-added", MEMBERS),
     (
         "lvol-disk-grown",
         "disks of the simulation keep their size; the tests of dataplane/block/lvol reach it",
     ),
-    (
-        "lvol-disk-removed",
-        "no disk of the simulation is left out; the tests of dataplane/block/lvol reach it",
-    ),
+    ("lvol-disk-removed", MEMBERS),
     ("lvol-epoch-raised", "only replicas do it; the scenario replication reaches it"),
     (
         "lvol-expendable-dropped",
@@ -41,7 +38,7 @@ pub const UNREACHABLE: &[(&str, &str)] = &[
         "disks of the simulation do not rot; the tests of dataplane/block/lvol reach it",
     ),
     ("lvol-journal-full", "pools come to a checkpoint before; the tests of dataplane/block/lvol reach it"),
-    ("lvol-member-suspended", "few runs fail only a member; the tests of dataplane/block/lvol reach it"),
+    ("lvol-member-suspended", MEMBERS),
     ("lvol-metadata-borrowed", "maps are too small for it; the tests of dataplane/block/lvol reach it"),
     ("lvol-metadata-full", "pools are too small for it; the tests of dataplane/block/lvol reach it"),
     ("lvol-old-copy-left-out", COPIES),
@@ -60,6 +57,8 @@ pub const UNREACHABLE: &[(&str, &str)] = &[
         "a second line of defence: the leader knows a repeated request before it proposes it",
     ),
 ];
+
+const MEMBERS: &str = "few runs change the members of a pool; the scenario everything reaches it";
 
 const COPIES: &str =
     "no disk of the simulation is exchanged for a copy; the tests of dataplane/block/lvol reach it";

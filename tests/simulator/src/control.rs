@@ -7,7 +7,7 @@ pub mod client;
 pub mod daemon;
 pub mod faults;
 pub mod fuse;
-mod groups;
+pub(crate) mod groups;
 pub mod invariants;
 pub mod links;
 pub mod objects;

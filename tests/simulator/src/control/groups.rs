@@ -28,7 +28,7 @@ pub(super) fn of(key: Key) -> Option<GroupName> {
 }
 
 /// Describes a volume that shares its node with its group and does not say so, or the reverse.
-pub(super) fn false_report(state: &State) -> Option<String> {
+pub(crate) fn false_report(state: &State) -> Option<String> {
     let is_beside = |one: &Volume, other: &Volume| {
         let group = &one.spec.replica_policy.group;
         one.id != other.id

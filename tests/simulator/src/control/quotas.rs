@@ -40,8 +40,11 @@ impl QuotaOracle {
                     volume.size.0 * u64::from(volume.spec.replicas);
             }
         }
-        let listed = state.namespaces().into_iter().filter(|it| !it.used().is_zero());
-        let listed = BTreeMap::from_iter(listed.map(|it| (it.namespace.clone(), it.used().0)));
+        let listed = state.namespaces().into_iter().map(|it| {
+            let bytes = if state.snapshots().is_empty() { it.used() } else { it.volumes };
+            (it.namespace, bytes.0)
+        });
+        let listed = BTreeMap::from_iter(listed.filter(|(_, bytes)| *bytes > 0));
         if listed != used {
             return Err(broken("a namespace counts its volumes", format!("{listed:?} is not {used:?}")));
         }

@@ -220,6 +220,7 @@ impl World {
         if let Some(objects) = &mut self.objects {
             objects.is_paused = false;
             self.put_nodes();
+            self.put_quotas();
             self.note_edit();
             return Ok(());
         }

@@ -99,7 +99,7 @@ impl World {
         }
     }
 
-    /// Destroys the disk of a member, whose daemon may run on, and names a blank one in its place.
+    /// Destroys all disks of a member, whose daemon may run on, and names blank ones in their place.
     pub(super) fn replace_disk(&mut self) -> Result<(), Violation> {
         let members: Vec<_> = self.subject().roles.members().into_iter().collect();
         let node = pick(&mut self.random, &members);
@@ -115,10 +115,11 @@ impl World {
         self.administrator.taken_from_trash.extend(self.state.trash().on(&name).map(|it| (it.id(), node)));
         let lost = self.single_copy_snapshots(&name);
         self.volumes.iter_mut().for_each(|volume| volume.cache_lost(node, true));
-        self.fleet.world.remove_disk(machine, self.disks[node].as_ref());
-        self.disks[node].push('+');
-        self.fleet.world.create_disk(machine, &self.disks[node], DISK_BYTES);
-        self.fleet.world.set_block_bytes(machine, self.disks[node].as_ref(), self.blocks[node]);
+        for path in std::mem::take(&mut self.disks[node]) {
+            self.fleet.world.remove_disk(machine, path.as_ref());
+            let blank = self.blank_disk(node, DISK_BYTES);
+            self.disks[node].push(blank);
+        }
         if self.random.chance(1, 2) {
             self.strike(Fault::PowerFailure, node, Duration::from_millis(500));
         }
@@ -129,8 +130,7 @@ impl World {
             pool.filter(|pool| pool.health == PoolHealth::Online || pool.disks.values().any(works))
                 .map(|pool| format!("{pool:?}"))
         })?;
-        let uid = self.state.nodes()[&name].uid.clone();
-        self.order(Mutation::PutNode { name: name.clone(), uid, spec: self.node_spec(node) });
+        self.put_node(node);
         lost.into_iter().try_for_each(|snapshot| self.give_up_snapshot(&name, snapshot))?;
         self.await_answers()
     }

@@ -10,8 +10,10 @@ mod caches;
 mod changes;
 mod disasters;
 mod groups;
+mod members;
 mod objects;
 mod reverts;
+mod tenants;
 
 use super::encryption::KeyService;
 use super::users::spec;
@@ -22,21 +24,23 @@ use crate::run::{FAULTS_MIN, OPERATIONS_MIN, Pair, Seed, Tally, Violation};
 use crate::{event, limits};
 use basalt_clock::{Random, SeededRandom};
 use basalt_desired::CacheMode;
-use basalt_model::{FeatureLevel, IoLimits, Lifecycle, Mutation, RunningTime, Selector, VolumeSpec};
+use basalt_model::{
+    FeatureLevel, IoLimits, Lifecycle, Mutation, PoolLayout, RunningTime, Selector, VolumeSpec,
+};
 use changes::Change;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub(super) use objects::Objects;
 
-/// Size of each node's first disk: it holds a thick volume with its snapshots and its former content.
+/// Size of a pool's only disk: it holds a thick volume with its snapshots and its former content.
 const DISK_BYTES: u64 = 64 << 20;
 
 /// Time in which a cluster without faults must have done what it is waited for.
 const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Features that a seed draws, or that an episode uses.
-const FEATURES: [&str; 21] = [
+const FEATURES: [&str; 26] = [
     "one replica",
     "replicas",
     "thick",
@@ -49,10 +53,15 @@ const FEATURES: [&str; 21] = [
     "write-back",
     "write-around",
     "pass-through",
+    "concatenated",
+    "striped",
+    "quotas",
+    "spread groups",
+    "minInSync",
     "scrubs",
     "growth",
     "snapshots",
-    "groups",
+    "group snapshots",
     "reverts",
     "backups",
     "standbys",
@@ -61,18 +70,28 @@ const FEATURES: [&str; 21] = [
 ];
 
 /// Faults that each feature must meet, by the names under which they are counted.
-const FAULTS: [&str; 11] = [
+const FAULTS: [&str; 13] = [
     "kill",
     "power failure",
     "crash of all",
     "partition",
     "full pool",
     "dead disk",
+    "dead member",
+    "removed member",
     "rot of data",
     "rot of a cache",
     "restore of the control plane",
     "recovery from the disks",
     "lost data directory",
+];
+
+/// Modes of a cache, each with its name as a feature.
+const CACHES: [(CacheMode, &str); 4] = [
+    (CacheMode::WriteThrough, "write-through"),
+    (CacheMode::WriteBack, "write-back"),
+    (CacheMode::WriteAround, "write-around"),
+    (CacheMode::PassThrough, "pass-through"),
 ];
 
 /// Pairs that lose data whatever the product does.
@@ -81,7 +100,9 @@ const HOPELESS: [Pair; 2] = [("one replica", "dead disk"), ("no checksums", "rot
 /// Returns the pairs of a feature and a fault that a full run must reach.
 pub fn pairs() -> impl Iterator<Item = Pair> {
     let all = FEATURES.into_iter().flat_map(|feature| FAULTS.map(|fault| (feature, fault)));
-    all.filter(|pair| !HOPELESS.contains(pair))
+    // A pool with a cache keeps its disks.
+    let is_cached = |feature| CACHES.iter().any(|(_, name)| *name == feature);
+    all.filter(move |pair| !HOPELESS.contains(pair) && !(is_cached(pair.0) && pair.1.ends_with(" member")))
 }
 
 /// Runs the scenario.
@@ -93,14 +114,22 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
     let features = Features::draw(&mut random);
     event!("{features:?}");
     let mut world = World::new(random, FeatureLevel::SUPPORTED);
-    (world.objects, world.rotten) = (Some(Objects::default()), Some(Vec::new()));
+    let mut objects = Objects::default();
+    (objects.has_claims, objects.has_ordinals) =
+        (features.has_quota || features.is_spread, features.is_spread);
+    (world.objects, world.rotten) = (Some(objects), Some(Vec::new()));
+    world.users.min_in_sync = features.min_in_sync;
     world.key_service = features.is_encrypted.then(KeyService::new);
     world.has_checksums = features.has_checksums;
     world.users.limits.iops = if features.has_limits { IoLimits::IOPS_MIN } else { 0 };
-    for node in world.living() {
-        world.fleet.world.grow_disk(world.machine(node), world.disks[node].as_ref(), DISK_BYTES);
+    features.layout.into_iter().for_each(|layout| world.add_members(layout));
+    for node in world.living().into_iter().filter(|_| features.layout.is_none()) {
+        world.fleet.world.grow_disk(world.machine(node), world.disks[node][0].as_ref(), DISK_BYTES);
     }
     world.recover()?;
+    if features.has_quota {
+        world.set_quota(false);
+    }
     features.cache.into_iter().for_each(|mode| world.add_caches(mode));
     while world.control.tally.faults_total() < FAULTS_MIN || world.requests() < OPERATIONS_MIN {
         let before = world.control.tally.faults.clone();
@@ -124,6 +153,11 @@ struct Features {
     is_encrypted: bool,
     has_limits: bool,
     cache: Option<CacheMode>,
+    /// Layout of pools of several disks.
+    layout: Option<PoolLayout>,
+    has_quota: bool,
+    is_spread: bool,
+    min_in_sync: Option<u32>,
 }
 
 impl Features {
@@ -131,31 +165,54 @@ impl Features {
         use CacheMode::{PassThrough, WriteAround, WriteBack, WriteThrough};
         let mode =
             pick(random, &[WriteThrough, WriteThrough, WriteBack, WriteBack, WriteAround, PassThrough]);
+        let layout = pick(random, &[PoolLayout::Concatenated, PoolLayout::Striped]);
+        let replicas = pick(random, &[1, 1, 2, 3, 3]);
         Self {
-            replicas: pick(random, &[1, 1, 2, 3, 3]),
+            replicas,
             is_thin: random.chance(2, 5),
             has_checksums: random.chance(5, 6),
             is_encrypted: random.chance(1, 4),
             has_limits: random.chance(1, 5),
             cache: random.chance(2, 5).then_some(mode),
+            layout: random.chance(2, 5).then_some(layout),
+            has_quota: random.chance(1, 3),
+            is_spread: random.chance(1, 3),
+            min_in_sync: (replicas > 1 && random.chance(1, 3)).then(|| pick(random, &[2, replicas]).into()),
         }
     }
 
     fn names(&self) -> BTreeSet<&'static str> {
-        let cache = self.cache.map(|mode| match mode {
-            CacheMode::WriteThrough => "write-through",
-            CacheMode::WriteBack => "write-back",
-            CacheMode::WriteAround => "write-around",
-            CacheMode::PassThrough => "pass-through",
-        });
+        let cache = CACHES.iter().find(|(mode, _)| Some(*mode) == self.cache).map(|(_, name)| *name);
+        let layout = self.layout.map(|it| if it == PoolLayout::Striped { "striped" } else { "concatenated" });
         let always = [
             if self.replicas == 1 { "one replica" } else { "replicas" },
             if self.is_thin { "thin" } else { "thick" },
             if self.has_checksums { "checksums" } else { "no checksums" },
         ];
-        let optional =
-            [self.is_encrypted.then_some("encryption"), self.has_limits.then_some("limits"), cache];
+        let optional = [
+            self.is_encrypted.then_some("encryption"),
+            self.has_limits.then_some("limits"),
+            cache,
+            layout,
+            self.has_quota.then_some("quotas"),
+            self.is_spread.then_some("spread groups"),
+            self.min_in_sync.map(|_| "minInSync"),
+        ];
         always.into_iter().chain(optional.into_iter().flatten()).collect()
+    }
+
+    /// Returns the changes of this seed, the frequent ones repeated.
+    fn changes(&self) -> Vec<Change> {
+        use Change::{ExceedQuota, LoseMember, RemoveMember, Sibling};
+        let may_shrink = self.layout.is_some() && self.cache.is_none();
+        let optional: [(bool, &[Change]); 4] = [
+            (may_shrink, &[LoseMember; 7]),
+            (may_shrink, &[RemoveMember; 2]),
+            (self.has_quota, &[ExceedQuota; 2]),
+            (self.is_spread, &[Sibling; 2]),
+        ];
+        let own = optional.into_iter().filter(|(is_drawn, _)| *is_drawn).flat_map(|(_, changes)| changes);
+        Change::ALL.iter().chain(own).copied().collect()
     }
 }
 
@@ -170,11 +227,12 @@ impl World {
             ..spec(1 << 20, features.replicas)
         })?;
         // Some faults need one change several times, so half of the changes are the episode's theme.
-        let (theme, count) = (pick(&mut self.random, Change::ALL), self.random.within(3..7));
+        let changes = features.changes();
+        let (theme, count) = (pick(&mut self.random, &changes), self.random.within(3..7));
         let copied_at = self.random.chance(1, 2).then(|| self.random.below(count));
         let mut used = features.names();
         for step in 0..count {
-            let change = if self.random.chance(1, 2) { theme } else { pick(&mut self.random, Change::ALL) };
+            let change = if self.random.chance(1, 2) { theme } else { pick(&mut self.random, &changes) };
             event!("change: {change:?}");
             let made =
                 self.make_change(change, copied_at == Some(step)).map_err(|error| during(change, error))?;

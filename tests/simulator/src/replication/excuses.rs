@@ -96,21 +96,23 @@ impl Damage {
 }
 
 /// Returns true if a mirror must drop its replicas on the `full` nodes instead of failing a write: two other
-/// members stay, and each snapshot has a holder among them.
+/// members stay, `minInSync` is kept, and each snapshot has a holder among them.
 fn can_spare_full_pools(state: &State, volume: &Volume, full: &BTreeSet<usize>) -> bool {
     let staying = &volume.roles.members() - full;
-    let origin = state.volumes().get(&volume.id).and_then(|volume| volume.restored_from);
+    let known = state.volumes().get(&volume.id);
+    let origin = known.and_then(|volume| volume.restored_from);
+    let least = known.map_or(1, |volume| volume.spec.policy().in_sync_min()).max(2) as usize;
     let is_listed = |it: &&basalt_model::Snapshot| it.source == volume.id || Some(it.id) == origin;
     let is_held = |snapshot: &basalt_model::Snapshot| {
         snapshot.replicas().members().any(|it| staying.contains(&node_number(&it.placement.node)))
     };
-    staying.len() >= 2 && state.snapshots().values().filter(is_listed).all(is_held)
+    staying.len() >= least && state.snapshots().values().filter(is_listed).all(is_held)
 }
 
 impl World {
     /// Begins to watch a disk that is about to fail.
     pub(super) fn watch_disk(&mut self, node: usize) {
-        let seen = self.fleet.world.disk_failures(self.machine(node), self.disks[node].as_ref());
+        let seen = self.fleet.world.disk_failures(self.machine(node), self.disks[node][0].as_ref());
         let recent = RecentFailures::default();
         let failing = Failing { seen, last_read: None, last_write: None, last_unreadable: None, recent };
         self.damage.failing.entry(node).or_insert(failing);
@@ -136,7 +138,7 @@ impl World {
             let failures = self
                 .fleet
                 .world
-                .disk_failures(self.fleet.node(self.nodes[*node].machine), self.disks[*node].as_ref());
+                .disk_failures(self.fleet.node(self.nodes[*node].machine), self.disks[*node][0].as_ref());
             let before = std::mem::replace(&mut failing.seen, failures);
             if failures.reads > before.reads {
                 (failing.last_read, failing.recent.has_failed_read) = (now, true);

@@ -313,7 +313,7 @@ impl World {
         let node = self.subject().roles.target;
         let (machine, length) = (self.machine(node), Duration::from_millis(50));
         let failed =
-            |world: &Self| world.fleet.world.disk_failures(machine, world.disks[node].as_ref()).syncs;
+            |world: &Self| world.fleet.world.disk_failures(machine, world.disks[node][0].as_ref()).syncs;
         // A flush that hosts see succeed from now on may have left this node out.
         let (before, mut unflushed) = (failed(self), self.unflushed_chunks());
         self.watch_disk(node);
@@ -331,7 +331,7 @@ impl World {
         }
         if failed(self) > before {
             mark!("excuse-flush-failed-unnoted");
-            self.fleet.world.empty_disk_cache(machine, self.disks[node].as_ref());
+            self.fleet.world.empty_disk_cache(machine, self.disks[node][0].as_ref());
             self.damage.losses.harmed.insert(node);
             unflushed.extend(self.unflushed_chunks());
             self.damage.deceived.entry(node).or_default().extend(unflushed);
@@ -480,7 +480,7 @@ impl World {
             Fault::WriteErrors => faults.write = chance,
             _ => faults.sync = chance,
         }
-        self.fleet.world.set_disk_faults(machine, self.disks[node].as_ref(), faults.clone());
+        self.fleet.world.set_disk_faults(machine, self.disks[node][0].as_ref(), faults.clone());
     }
 
     /// Damages all pages of one kind: those of volumes, of extent maps, or of member records.
@@ -491,9 +491,9 @@ impl World {
         let kind = pick(&mut self.random, &[Some(3), Some(5), None, None]);
         event!("pages of kind {kind:?} rot");
         for page in METADATA.step_by(4096) {
-            let start = world.read_disk(machine, self.disks[node].as_ref(), page, 16);
+            let start = world.read_disk(machine, self.disks[node][0].as_ref(), page, 16);
             if start != [0; 16] && start.strip_prefix(b"BSLTPAGE").map(|rest| rest[0]) == kind {
-                world.corrupt_disk(machine, self.disks[node].as_ref(), page + 70, 1);
+                world.corrupt_disk(machine, self.disks[node][0].as_ref(), page + 70, 1);
             }
         }
     }

@@ -87,6 +87,8 @@ pub(super) struct Hosts {
     pub(super) frozen: RefCell<BTreeMap<usize, Instant>>,
     /// Bytes of a block; 0 until a host has connected.
     pub(super) block_bytes: Cell<u64>,
+    /// Time since which the committed set has had fewer members than `minInSync`.
+    pub(super) below_minimum_since: Cell<Option<Instant>>,
     /// Reactors of the multipath host and of the direct one.
     handles: [Handle; 2],
     multipath: AsyncMultipath,
@@ -106,6 +108,7 @@ impl Hosts {
             owned: RefCell::default(),
             frozen: RefCell::default(),
             block_bytes: Cell::new(0),
+            below_minimum_since: Cell::new(None),
             handles,
             multipath: multipath.into_async(),
             following: Rc::default(),
@@ -242,6 +245,11 @@ impl Hosts {
                     false => hosts.volume.attempt(&handle, &*io, request).await,
                 };
                 let needs_no_space = hosts.owned.borrow_mut().end(ticket, matches!(end, End::Done(_)));
+                if matches!((ask, &end), (Ask::Write { .. } | Ask::WriteZeroes, End::Done(_)))
+                    && hosts.below_minimum_since.get().is_some_and(|since| since < issued)
+                {
+                    hosts.volume.broken("no write is acknowledged below minInSync", format!("{ask:?}"));
+                }
                 if end == End::Lost {
                     connection.io.borrow_mut().take_if(|present| Rc::ptr_eq(present, &io));
                 }

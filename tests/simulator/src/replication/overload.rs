@@ -105,7 +105,7 @@ impl World {
     /// Restarts a node with a large disk and the default deadlines. Returns the counter of its reconciler.
     fn prepare_node(&mut self, node: usize) -> Rc<Visits> {
         let visits = Rc::<Visits>::default();
-        self.fleet.world.grow_disk(self.machine(node), self.disks[node].as_ref(), DISK_BYTES);
+        self.fleet.world.grow_disk(self.machine(node), self.disks[node][0].as_ref(), DISK_BYTES);
         self.nodes[node].config.mirror.deadline = AgentConfig::default().mirror.deadline;
         self.nodes[node].exporters.push(Rc::clone(&visits) as _);
         self.end_node(node, false);

@@ -90,7 +90,8 @@ impl World {
         self.expect_with(limit, rule, obstacle, |_| ())
     }
 
-    fn expect_with(
+    /// Like [`Self::expect`], and acts at each look.
+    pub(super) fn expect_with(
         &mut self,
         limit: Duration,
         rule: &'static str,

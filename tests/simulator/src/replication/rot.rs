@@ -58,7 +58,7 @@ pub fn run(seed: Seed) -> Result<Tally, Violation> {
     let mut world = World::new(SeededRandom::new(seed.0 ^ 0xb17_f11b), level);
     world.key_service = (seed.0 % ENCRYPTED_EVERY == 1).then(KeyService::new);
     for node in world.living() {
-        world.fleet.world.grow_disk(world.machine(node), world.disks[node].as_ref(), DISK_BYTES);
+        world.fleet.world.grow_disk(world.machine(node), world.disks[node][0].as_ref(), DISK_BYTES);
     }
     world.recover()?;
     world.order(Mutation::Balance(BalanceRequest::EvacuateDisks(false)));

@@ -13,8 +13,9 @@ use crate::holding::Shared;
 use crate::run::Violation;
 use basalt_clock::Random;
 use basalt_model::{
-    AllowedHosts, Bytes, Drain, IoLimits, Mutation, ObjectUid, Placement, ReclaimPolicy, RepairPolicy,
-    ReplicaPolicy, RunningTime, Selector, SnapshotName, VolumeChange, VolumeName, VolumeSpec, VolumeState,
+    AllowedHosts, Bytes, Drain, IoLimits, Mutation, ObjectUid, Placement, Quotas, ReclaimPolicy,
+    RepairPolicy, ReplicaPolicy, RunningTime, Selector, SnapshotName, VolumeChange, VolumeName, VolumeSpec,
+    VolumeState,
 };
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -104,6 +105,10 @@ pub(super) struct Users {
     pub(super) worn: Option<usize>,
     /// Limits of new volumes.
     pub(super) limits: IoLimits,
+    /// `minInSync` of new volumes, as far as they have the replicas.
+    pub(super) min_in_sync: Option<u32>,
+    /// Quotas that were last asked for.
+    pub(super) quotas: Option<Quotas>,
     fillers: Vec<VolumeName>,
     /// Specification of the volume that was deleted last in order to be brought back.
     trashed: Option<VolumeSpec>,
@@ -344,6 +349,7 @@ impl World {
         let checksums = (!self.has_checksums).then_some(false);
         let policy = basalt_model::VolumePolicy {
             limits: self.users.limits,
+            min_in_sync: self.users.min_in_sync.filter(|least| *least <= spec.replicas.into()),
             // Hosts choose FUA for some writes, so the cache exercises both kinds. Earlier levels refuse it.
             unsafe_write_cache: self.state.level() >= basalt_model::FeatureLevel::WRITE_CACHE,
             ..spec.policy()

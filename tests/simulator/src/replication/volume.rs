@@ -11,8 +11,8 @@ use basalt_bdev::{IoStats, MeteredKind};
 use basalt_clock::{Instant, mark};
 use basalt_desired::{MirrorPhase, MirrorReport, VolumeHealth};
 use basalt_model::{
-    Epoch, NodeName, Placement, Replica, ReplicaId, ReplicaRole, Replication, SetVersion, State, VolumeId,
-    VolumeName,
+    Epoch, NodeName, Placement, ProblemReason, Replica, ReplicaId, ReplicaRole, Replication, SetVersion,
+    State, VolumeId, VolumeName,
 };
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -325,8 +325,16 @@ impl Volume {
         let was_stale = |copy: &Replica| {
             !copy.role.is_member() && oracle.last_role(self.id, copy.id) == Some(ReplicaRole::OutOfSync)
         };
+        let mapped = |node: usize| {
+            let mut copies = nodes[node].report().into_iter().flat_map(|report| report.volumes);
+            copies.find(|copy| copy.id == self.id).map(|copy| copy.allocated)
+        };
         let frees_full_pool = |copy: &Replica| {
-            damage.full.contains(&node_number(copy.node())) && after.0.members().filter(stays).count() >= 2
+            let node = node_number(copy.node());
+            damage.full.contains(&node)
+                && after.0.members().filter(stays).count() >= 2
+                && before.0.misplaced.as_ref().is_some_and(|it| it.reason == ProblemReason::NoPoolFits)
+                && before.0.members().all(|member| mapped(node_number(member.node())) < mapped(node))
         };
         match deleted[..] {
             [] => {}

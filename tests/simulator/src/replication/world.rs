@@ -26,7 +26,8 @@ use crate::{event, trace};
 use basalt_agent::{Metering, Place};
 use basalt_clock::{Instant, Random, SeededRandom, fault};
 use basalt_model::{
-    AllocationUnit, CacheSpec, FeatureLevel, Listener, NodeSpec, State, Transport, VolumeName, VolumeState,
+    AllocationUnit, CacheSpec, FeatureLevel, Listener, NodeSpec, PoolLayout, State, Transport, VolumeName,
+    VolumeState,
 };
 use basalt_reactor::Handle;
 use basalt_reactor::sim::{Chance, DriftingClock, NodeId, WorldOptions};
@@ -54,8 +55,9 @@ pub(super) struct World {
     pub(super) nodes: Vec<Node>,
     /// Block size of each node's disk.
     pub(super) blocks: Vec<u32>,
-    /// Path of each node's disk.
-    pub(super) disks: Vec<String>,
+    /// Paths of the disks that each node's pool lists.
+    pub(super) disks: Vec<Vec<String>>,
+    pub(super) layout: PoolLayout,
     /// Cache of each node's pool.
     pub(super) cache: Option<CacheSpec>,
     pub(super) links: Vec<Rc<Link>>,
@@ -84,6 +86,8 @@ pub(super) struct World {
     /// Marks at which time stops, with the times that they were reached before.
     pub(super) breakpoints: Vec<(&'static str, u64)>,
     pub(super) host_handles: [Handle; 2],
+    /// Number of disks that were put in after the first ones.
+    blank_disks: u32,
     meters: Meters,
     began: Instant,
 }
@@ -134,7 +138,8 @@ impl World {
             fleet,
             nodes,
             blocks,
-            disks: vec![DISK.to_owned(); count],
+            disks: vec![vec![DISK.to_owned()]; count],
+            layout: PoolLayout::default(),
             cache: None,
             links,
             host_machines,
@@ -151,6 +156,7 @@ impl World {
             next_requests: None,
             spot: 0,
             breakpoints: Vec::new(),
+            blank_disks: 0,
             meters,
             began,
         };
@@ -326,6 +332,9 @@ impl World {
                 &self.control.oracle,
             );
         }
+        let is_too_small = roles.members().len() < volume.spec.policy().in_sync_min() as usize;
+        let below_since = &known.hosts.below_minimum_since;
+        below_since.set(below_since.get().or(Some(self.now())).filter(|_| is_too_small));
         if roles == known.roles {
             return;
         }
@@ -401,12 +410,22 @@ impl World {
         SocketAddr::new(self.fleet.world.address(self.machine(node)), PORT)
     }
 
+    /// Puts a blank disk into a node, and returns its path.
+    pub(super) fn blank_disk(&mut self, node: usize, bytes: u64) -> String {
+        self.blank_disks += 1;
+        let path = format!("{DISK}-{}", self.blank_disks);
+        self.fleet.world.create_disk(self.machine(node), &path, bytes);
+        self.fleet.world.set_block_bytes(self.machine(node), path.as_ref(), self.blocks[node]);
+        path
+    }
+
     pub(super) fn node_spec(&self, node: usize) -> NodeSpec {
         let (mut spec, address) = (control::client::node_spec(&pool_name(), PORT, 0), self.address(node));
-        spec.pools.values_mut().for_each(|pool| pool.allocation_unit = AllocationUnit::MIN);
-        let disk = basalt_model::DiskPath::new(&self.disks[node]).expect("a valid path");
-        spec.pools.values_mut().for_each(|pool| pool.disks = vec![disk.clone()]);
-        spec.pools.values_mut().for_each(|pool| pool.cache.clone_from(&self.cache));
+        for pool in spec.pools.values_mut() {
+            (pool.allocation_unit, pool.layout) = (AllocationUnit::MIN, self.layout);
+            pool.disks = self.disks[node].iter().map(|path| path.parse().expect("a valid path")).collect();
+            pool.cache.clone_from(&self.cache);
+        }
         let listeners = vec![Listener { transport: Transport::Tcp, bind: address, advertise: address }];
         NodeSpec { address: address.ip(), listeners, ..spec }
     }

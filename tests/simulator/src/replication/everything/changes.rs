@@ -42,10 +42,18 @@ pub(super) enum Change {
     ReplaceDisk,
     RotData,
     RotCache,
+    /// Death of one disk of a pool, which is then replaced or left out.
+    LoseMember,
+    /// Removal or replacement of one disk that works.
+    RemoveMember,
+    /// Repair while the namespace is over its quota.
+    ExceedQuota,
+    /// Further volume of the spread group.
+    Sibling,
 }
 
 impl Change {
-    /// All changes, the frequent ones repeated.
+    /// Changes of all seeds, the frequent ones repeated.
     pub(super) const ALL: &[Self] = &[
         Self::Scrub,
         Self::Grow,
@@ -63,6 +71,9 @@ impl Change {
         Self::RotCache,
         Self::RotCache,
     ];
+
+    /// Changes that no quota may hinder.
+    const REPAIRS: &[Self] = &[Self::Scrub, Self::FillPool, Self::Evacuate, Self::RotData];
 }
 
 impl World {
@@ -94,7 +105,7 @@ impl World {
                 self.act(Action::Snapshot, member);
                 Some("snapshots")
             }
-            Change::Group => self.take_group().map(|()| Some("groups"))?,
+            Change::Group => self.take_group().map(|()| Some("group snapshots"))?,
             Change::Backup => Some(self.back_up_somehow()?),
             Change::Revert => self.revert_somehow().map(|()| Some("reverts"))?,
             Change::Trash => {
@@ -114,10 +125,18 @@ impl World {
                 self.rot_last_copy(Self::evacuate).map(|()| Some("evacuation"))?
             }
             Change::RotCache => self.rot_cache().map(|()| None)?,
+            Change::LoseMember => self.change_member(true).map(|()| None)?,
+            Change::RemoveMember => self.change_member(false).map(|()| None)?,
+            Change::ExceedQuota => {
+                let repair = pick(&mut self.random, Change::REPAIRS);
+                self.exceed_quota(|world| world.make_change(repair, false))?
+            }
+            Change::Sibling if self.volumes.len() < 3 => self.add_sibling().map(|()| None)?,
             _ => None,
         };
         self.work_under_faults()?;
         self.recover()?;
+        self.expect_true_reports()?;
         Ok(used)
     }
 
@@ -153,8 +172,12 @@ impl World {
     /// Wears the disk of a member out, and gives its replica the time to move.
     fn evacuate(&mut self) -> Result<(), Violation> {
         self.wear_disk()?;
-        let (id, node) = (self.subject().id, node_name(self.users.worn.expect("a disk is worn")));
+        let worn = self.users.worn.expect("a disk is worn");
+        let (id, node) = (self.subject().id, node_name(worn));
         self.wait(WAIT_MAX / 4, |world| world.state.volumes_on(&node).all(|volume| volume.id != id))?;
+        if self.subject().roles.replicas.len() == 1 && self.subject().roles.target != worn {
+            self.check_apart(Some(worn))?;
+        }
         self.finish_evacuation()?;
         self.order(Mutation::Balance(BalanceRequest::EvacuateDisks(true)));
         Ok(())

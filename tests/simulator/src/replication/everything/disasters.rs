@@ -25,20 +25,28 @@ impl World {
         if needs_disks {
             self.control.tally.fault("recovery from the disks", 1);
             self.administrator.loses_directories = self.random.chance(1, 2);
+            if self.users.quotas.is_some() && self.random.chance(1, 2) {
+                self.set_quota(true);
+            }
             self.recover_from_disks()?;
         }
         self.check_names()?;
         self.recover()?;
+        if self.users.quotas.is_some() {
+            self.set_quota(false);
+        }
         self.check_memory(&lost)
     }
 
     /// Asks for the nodes as they are now, as the operator does for their objects.
     pub(in crate::replication) fn put_nodes(&mut self) {
-        for node in self.living() {
-            let name = node_name(node);
-            let uid = self.state.nodes().get(&name).and_then(|known| known.uid.clone());
-            self.order(Mutation::PutNode { name, uid, spec: self.node_spec(node) });
-        }
+        self.living().into_iter().for_each(|node| self.put_node(node));
+    }
+
+    pub(in crate::replication) fn put_node(&mut self, node: usize) {
+        let name = node_name(node);
+        let uid = self.state.nodes().get(&name).and_then(|known| known.uid.clone());
+        self.order(Mutation::PutNode { name, uid, spec: self.node_spec(node) });
     }
 
     /// Restores the control plane, and restarts the daemons. Returns true if it does not know some data, or

@@ -12,7 +12,7 @@ use basalt_crds::{self as crds, FINALIZER, Retention, Size};
 use basalt_model::recovery::Object;
 use basalt_model::{Mutation, RunningTime, SnapshotName, State, VolumeId, VolumeName, VolumeSpec};
 use basalt_plan::{
-    Definition, Finalizer, Intent, ObservedData, Plan, Progress, Rejection, RejectionKind, Seen,
+    Definition, Finalizer, Intent, ObservedData, Plan, Progress, Proofs, Rejection, RejectionKind, Seen,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -35,6 +35,10 @@ pub(in crate::replication) struct Objects {
     pub(super) snapshots: BTreeMap<String, crds::Snapshot>,
     pub(super) backups: BackupObjects,
     pub(super) expected: Expected,
+    /// True if volumes belong to claims, which gives them a namespace.
+    pub(super) has_claims: bool,
+    /// True if those claims are of one StatefulSet, which makes them a spread group.
+    pub(super) has_ordinals: bool,
     uids: u64,
     /// Intent that has no answer yet, with the name of its object.
     sent: Option<(String, Intent)>,
@@ -45,7 +49,7 @@ pub(in crate::replication) struct Objects {
     /// True from an edit until a pass has had nothing to send.
     is_edited: bool,
     /// Last request that was refused, until a pass needs none.
-    refused: Option<Mutation>,
+    pub(super) refused: Option<Mutation>,
     /// True while the control plane is being recovered.
     pub(in crate::replication) is_paused: bool,
 }
@@ -87,6 +91,13 @@ impl Objects {
         ObjectMeta { name, uid, generation: Some(1), ..ObjectMeta::default() }
     }
 
+    /// Returns the claim of a volume for hosts, as `NAMESPACE/NAME`. Its name ends with its number.
+    fn claim(&self, volume: &VolumeName) -> Option<String> {
+        let number = volume.as_str().strip_prefix("volume-").or(volume.as_str().strip_prefix("standby-"))?;
+        let separator = if self.has_ordinals { "-" } else { "" };
+        self.has_claims.then(|| format!("tenant/data-set{separator}{number}"))
+    }
+
     /// Plans all objects, and returns the first intent.
     fn pass(&mut self, state: &State, now: Timestamp) -> Option<(String, Intent)> {
         let (cluster, definition, mut next) = (state.cluster()?, Definition::default(), None);
@@ -126,7 +137,9 @@ impl World {
         let Some(objects) = &mut self.objects else { return Some(mutation) };
         match mutation {
             Mutation::CreateVolume { name, uid: None, adopt, spec } => {
-                let (metadata, spec) = (objects.metadata(name.as_str()), object_spec(&spec, adopt));
+                let (mut metadata, spec) = (objects.metadata(name.as_str()), object_spec(&spec, adopt));
+                metadata.annotations =
+                    objects.claim(&name).map(|claim| [(crds::CLAIM_ANNOTATION.to_owned(), claim)].into());
                 objects.volumes.insert(name.to_string(), crds::Volume { metadata, spec, status: None });
             }
             Mutation::UpdateVolume { name, uid: None, change } => self.edit_volume(&name, |spec| {
@@ -281,7 +294,7 @@ fn observed<T: Clone>(
         released: Some(Vec::new()),
         trashed: id.and_then(|id| state.trash().find(id)),
         node: None,
-        proofs: Default::default(),
+        proofs: Proofs { level: Some(state.level()), ..Proofs::default() },
         space: None,
     }
 }
@@ -309,6 +322,7 @@ fn object_spec(spec: &VolumeSpec, adopt: Option<VolumeId>) -> crds::volume::Volu
     crds::volume::VolumeSpec {
         size: Size::Bytes(spec.size.0),
         replicas: spec.stated_replicas().map(i32::from),
+        min_in_sync: policy.min_in_sync.map(u32::cast_signed),
         thin: spec.thin,
         encrypted: spec.encrypted,
         checksums: spec.settings.checksums,

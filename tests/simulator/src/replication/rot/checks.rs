@@ -127,7 +127,7 @@ impl World {
         self.state.volumes()[&self.subject().id].integrity.clone().unwrap_or_default()
     }
 
-    pub(super) fn pool(&self, node: usize) -> Option<Pool> {
+    pub(in crate::replication) fn pool(&self, node: usize) -> Option<Pool> {
         self.nodes[node].agent()?.pool(pool_name().as_str())
     }
 

@@ -135,7 +135,7 @@ fn table(world: &mut World, pages: &mut [Page]) -> Result<(), Violation> {
     world.crash(&[Kill, PowerFailure], node);
     event!("fault: the table of node {node} rots at byte {at} of the disk");
     world.control.tally.fault("rot of checksums", 1);
-    world.fleet.world.corrupt_disk(world.machine(node), world.disks[node].as_ref(), at, 1);
+    world.fleet.world.corrupt_disk(world.machine(node), world.disks[node][0].as_ref(), at, 1);
     world.expect_protection(pages)
 }
 

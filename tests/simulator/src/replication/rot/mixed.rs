@@ -64,16 +64,17 @@ impl World {
             (found.unverified != Some(0)).then(|| format!("{id} has {found:?} on node {node}"))
         })?;
         self.await_cleaning()?;
-        let place = self.pool(node).and_then(|pool| pool.locate_data(id, 0));
-        let Some(((_, at), mut bytes)) = place.zip(self.stored(node, id, 0)).filter(|_| self.cache.is_none())
+        let place = self.locate(node, id, 0);
+        let Some(((disk, at), mut bytes)) =
+            place.zip(self.stored(node, id, 0)).filter(|_| self.cache.is_none())
         else {
             return Ok(());
         };
         bytes[0] ^= 1;
-        event!("fault: offset 0 of {id} is Flipped on node {node}, at byte {at} of the disk");
+        event!("fault: offset 0 of {id} is Flipped on node {node}, at byte {at} of {disk}");
         self.control.tally.fault("rot of data", 1);
         self.rotten.get_or_insert_default().push(Rotten { node, offset: 0, harm: Harm::Flipped });
-        self.write_below_pool(node, at, &bytes)?;
+        self.write_below_pool(node, &disk, at, &bytes)?;
         if self.random.chance(1, 2) {
             return Ok(());
         }

@@ -98,9 +98,16 @@ impl World {
 
     /// Reads a page of a volume or snapshot from a node's disk. Its pool does not notice.
     pub(super) fn stored(&self, node: usize, id: VolumeId, offset: u64) -> Option<Vec<u8>> {
-        let (_, at) = self.pool(node)?.locate_data(id, offset)?;
+        let (disk, at) = self.locate(node, id, offset)?;
         let length = usize::try_from(PAGE_BYTES).ok()?;
-        Some(self.fleet.world.read_disk(self.machine(node), self.disks[node].as_ref(), at, length))
+        Some(self.fleet.world.read_disk(self.machine(node), disk.as_ref(), at, length))
+    }
+
+    /// Returns the path of the disk that has a page, and the page's offset there.
+    pub(super) fn locate(&self, node: usize, id: VolumeId, offset: u64) -> Option<(String, u64)> {
+        let pool = self.pool(node)?;
+        let (disk, at) = pool.locate_data(id, offset)?;
+        Some((pool.disks().swap_remove(disk).name?, at))
     }
 
     /// Damages all copies of each page but the spared one.
@@ -132,19 +139,24 @@ impl World {
                     Harm::Stale => bytes.clone_from(&page.stale),
                     Harm::Misplaced => bytes.clone_from(&other.good),
                 }
-                let place = self.pool(node).and_then(|pool| pool.locate_data(id, offset));
-                let (_, at) = place.expect("a written page is mapped");
-                event!("fault: offset {offset} of {id} is {harm:?} on node {node}, at byte {at} of the disk");
+                let (disk, at) = self.locate(node, id, offset).expect("a written page is mapped");
+                event!("fault: offset {offset} of {id} is {harm:?} on node {node}, at byte {at} of {disk}");
                 self.control.tally.fault("rot of data", 1);
                 self.rotten.get_or_insert_default().push(Rotten { node, offset, harm });
-                self.write_below_pool(node, at, &bytes)?;
+                self.write_below_pool(node, &disk, at, &bytes)?;
             }
         }
         Ok(())
     }
 
-    pub(super) fn write_below_pool(&mut self, node: usize, at: u64, bytes: &[u8]) -> Result<(), Violation> {
-        let disk = self.nodes[node].disk(&self.disks[node]).expect("the pool is open");
+    pub(super) fn write_below_pool(
+        &mut self,
+        node: usize,
+        disk: &str,
+        at: u64,
+        bytes: &[u8],
+    ) -> Result<(), Violation> {
+        let disk = self.nodes[node].disk(disk).expect("the pool is open");
         let handle = self.nodes[node].handle().expect("the node runs").clone();
         let mut buffer = handle.buffers().take(bytes.len()).expect("an idle node has buffers");
         buffer.copy_from_slice(bytes);
