@@ -15,9 +15,6 @@ use basalt_reactor::sim::{Chance, DiskFaults};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// First position in a pool's list from which a disk may die or leave. The first disk cannot leave its pool.
-const VICTIMS_FROM: u64 = 1;
-
 /// Size of a member.
 const MEMBER_BYTES: u64 = 32 << 20;
 
@@ -66,13 +63,17 @@ impl World {
         }
         self.next_requests = Some(self.now());
         self.work_on_all()?;
-        let mut victim = self.choose_disk(node);
+        // The members must have room for the data of a lead that works.
+        let is_lead = self.random.chance(1, 4)
+            && self.pool(node).is_some_and(|pool| pool.usage().used + pool.usage().reserved < MEMBER_BYTES);
+        let mut victim = self.choose_disk(node, is_lead);
         if dies && self.is_indispensable(&victim) {
-            victim = self.choose_disk(node);
+            victim = self.choose_disk(node, is_lead);
         }
         let staying = self.disks[node].iter().filter(|path| **path != victim.path);
         let labels = Vec::from_iter(staying.map(|path| (path.clone(), self.label(node, path))));
         match dies && !self.is_indispensable(&victim) {
+            dies if is_lead => self.replace_lead(&victim, dies)?,
             true => self.lose_member(&victim)?,
             false => self.remove_member(&victim)?,
         }
@@ -103,8 +104,8 @@ impl World {
         self.recover()
     }
 
-    fn choose_disk(&mut self, node: usize) -> Victim {
-        let position = self.random.within(VICTIMS_FROM..self.disks[node].len() as u64);
+    fn choose_disk(&mut self, node: usize, is_lead: bool) -> Victim {
+        let position = if is_lead { 0 } else { self.random.within(1..self.disks[node].len() as u64) };
         let position = usize::try_from(position).expect("a pool has few disks");
         let path = self.disks[node][position].clone();
         let pool = self.pool(node).expect("the cluster is whole");
@@ -160,13 +161,9 @@ impl World {
     fn lose_member(&mut self, victim: &Victim) -> Result<(), Violation> {
         let (node, path, vanishes) = (victim.node, &victim.path, self.random.chance(1, 2));
         event!("fault: {path} of node {node} dies, with data of {:?}; it vanishes: {vanishes}", victim.held);
+        self.control.tally.fault("dead member", 1);
         self.note_loss(victim);
-        let (machine, always) = (self.machine(node), Chance::ALWAYS);
-        let dead = DiskFaults { read: always, write: always, sync: always, ..DiskFaults::default() };
-        match vanishes {
-            true => self.fleet.world.remove_disk(machine, path.as_ref()),
-            false => self.fleet.world.set_disk_faults(machine, path.as_ref(), dead),
-        }
+        self.kill_disk(victim, vanishes);
         if self.random.chance(1, 2) {
             self.expect_spared(victim)?;
         }
@@ -175,17 +172,59 @@ impl World {
         self.pass(Duration::from_millis(millis))?;
         self.unlist(victim);
         self.work_beside(node, false)?;
-        // The trash keeps a dead disk in its pool until a person purges it.
+        self.await_departure(victim)?;
+        if vanishes { Ok(()) } else { self.bring_back(victim) }
+    }
+
+    /// Names a blank disk in place of the first one. Only a lead that works is replaced under crashes, because
+    /// the metadata of a dead one is in the daemon's memory. A dead lead fails the flushes of its whole pool, so
+    /// it dies only if each volume there has another replica.
+    fn replace_lead(&mut self, victim: &Victim, may_die: bool) -> Result<(), Violation> {
+        let (node, name) = (victim.node, node_name(victim.node));
+        let dies = may_die
+            && self.faults.are_over(self.now())
+            && self.state.volumes_on(&name).all(|volume| volume.replicas().members().count() > 1);
+        event!(
+            "{} of node {node} is replaced, with data of {:?}; it is dead: {dies}",
+            victim.path,
+            victim.held
+        );
+        self.control.tally.fault(if dies { "dead lead" } else { "replaced lead" }, 1);
+        if dies {
+            self.note_loss(victim);
+            let vanishes = self.random.chance(1, 2);
+            self.kill_disk(victim, vanishes);
+            self.work_on_all()?;
+        }
+        self.disks[node][0] = self.blank_disk(node, super::DISK_BYTES);
+        self.put_node(node);
+        if dies {
+            self.work_on_all()?;
+            return self.await_departure(victim);
+        }
+        self.work_beside(node, true)?;
+        self.await_listed_disks(node)
+    }
+
+    fn kill_disk(&mut self, victim: &Victim, vanishes: bool) {
+        let (machine, path, always) = (self.machine(victim.node), victim.path.as_ref(), Chance::ALWAYS);
+        let dead = DiskFaults { read: always, write: always, sync: always, ..DiskFaults::default() };
+        match vanishes {
+            true => self.fleet.world.remove_disk(machine, path),
+            false => self.fleet.world.set_disk_faults(machine, path, dead),
+        }
+    }
+
+    /// Waits until a dead disk has left. The trash keeps it in its pool until a person purges it.
+    fn await_departure(&mut self, victim: &Victim) -> Result<(), Violation> {
         let trash = BTreeSet::from_iter(self.state.trash().entries().keys().copied());
         trash.intersection(&victim.held).for_each(|id| self.ask(Mutation::PurgeTrash { id: Some(*id) }));
-        self.await_listed_disks(node)?;
-        self.recover()?;
-        if vanishes { Ok(()) } else { self.bring_back(victim) }
+        self.await_listed_disks(victim.node)?;
+        self.recover()
     }
 
     /// Tells the checkers which replicas the death of a disk costs. All others must stay.
     fn note_loss(&mut self, Victim { node, held, .. }: &Victim) {
-        self.control.tally.fault("dead member", 1);
         let name = node_name(*node);
         let volumes = self.state.volumes_on(&name).filter(|volume| held.contains(&volume.id));
         let replicas = volumes.filter_map(|it| Some((it.id, it.replication.as_ref()?.on(&name)?.id)));
