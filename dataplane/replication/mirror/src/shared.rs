@@ -96,7 +96,7 @@ impl ReplicaSet {
 
     /// True if the owner of the volume prefers a stall to writes with this set. A takeover has no set yet.
     pub(crate) fn is_below_minimum(self) -> bool {
-        (1..self.min_in_sync).contains(&self.in_sync.count_ones())
+        (1..self.min_in_sync).contains(&self.in_sync.count_ones()) && !planted!("mixed-min-in-sync-ignored")
     }
 
     pub(crate) fn is_writable(self) -> bool {
