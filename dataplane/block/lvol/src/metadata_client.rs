@@ -54,6 +54,8 @@ pub(crate) struct Wanted {
     pub(crate) contiguous: bool,
     /// The write is small enough to get zeroes ahead of it if it appends.
     pub(crate) is_small: bool,
+    /// Bits of the members on which this write has failed, and which are to give it no space.
+    pub(crate) avoided: u64,
 }
 
 /// State of the data at the end of a grant.

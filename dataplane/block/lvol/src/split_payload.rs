@@ -95,6 +95,26 @@ impl SplitPayload {
         }
     }
 
+    /// Returns a mark of how much is done, for [`Self::rewind`].
+    pub(crate) fn position(&self) -> usize {
+        match self {
+            Self::None => 0,
+            Self::Lent { used, .. } => *used,
+            Self::Buffers { done, .. } => done.len(),
+        }
+    }
+
+    /// Makes the bytes unused again that were done since a [`Self::position`].
+    pub(crate) fn rewind(&mut self, position: usize) {
+        match self {
+            Self::None => {}
+            Self::Lent { used, .. } => *used = position,
+            Self::Buffers { done, rest, .. } => {
+                done.drain(position..).rev().for_each(|part| rest.push_front(part))
+            }
+        }
+    }
+
     /// Runs transfers side by side, each with its number of the next bytes. Waits for all of them even after
     /// an error, so that none takes effect after its request has failed.
     pub(crate) async fn side_by_side<T>(

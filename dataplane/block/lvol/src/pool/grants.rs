@@ -13,6 +13,7 @@ use super::metadata_room::MetadataRoom;
 use super::metadata_server::reply;
 use super::space_waiters::Shortage;
 use super::state::{OpenGrant, Space};
+use super::suspension::indexes;
 use super::write_plan::{SEQUENTIAL_CHUNKS, WritePlan, with_zeroes_ahead};
 use super::{Inner, State, Volume, VolumeData};
 use crate::id::VolumeId;
@@ -67,6 +68,21 @@ impl Inner {
     }
 
     pub(super) fn decide(&self, call: MetadataCall) -> Decision {
+        let MetadataRequest::GrantWrite { wanted: Wanted { avoided: avoided @ 1.., .. }, .. } = call.request
+        else {
+            return self.decide_on_open_disks(call);
+        };
+        indexes(avoided).for_each(|disk| self.state.borrow_mut().space.set_open(disk, false));
+        let decision = self.decide_on_open_disks(call);
+        self.update_closed_disks();
+        match decision {
+            // The pool has room, but only where this write fails.
+            Decision::WaitForSpace(call, Shortage::Chunks) => Decision::Reply(call, Err(IoError::Medium)),
+            decision => decision,
+        }
+    }
+
+    fn decide_on_open_disks(&self, call: MetadataCall) -> Decision {
         let mut state = self.state.borrow_mut();
 
         if state.read_only.is_some() {

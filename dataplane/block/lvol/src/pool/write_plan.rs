@@ -167,7 +167,8 @@ mod tests {
 
     /// Writes units of chunk 1 of an extent, and returns its change.
     fn write(space: &mut Space, chunks: &mut Chunks, writable: u16, units: u16) -> GrantedChunk {
-        let wanted = Wanted { chunks: 0b10, head: units, tail: units, contiguous: false, is_small: false };
+        let wanted =
+            Wanted { chunks: 0b10, head: units, tail: units, contiguous: false, is_small: false, avoided: 0 };
         let plan = WritePlan::new((*chunks, writable), wanted, u16::MAX);
         let granted = plan.granted(&plan.place(space, 0, |_| false).unwrap())[0];
         chunks.0[1] = granted.after;

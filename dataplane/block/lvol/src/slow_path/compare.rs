@@ -73,7 +73,7 @@ impl SlowPath {
             return Err(IoError::TooLarge);
         }
         mark!("lvol-brought-together");
-        let grant = self.grant(blocks, WriteKind::Contiguous).await?;
+        let grant = self.grant(blocks, WriteKind::Contiguous, 0).await?;
         let mut result = Ok(());
         for granted in &grant.chunks {
             result = self.fill_chunk(granted).await;

@@ -5,6 +5,7 @@
 //! extent map points to the new data. So a crash leaves the old data or the new, never a mixture.
 
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 
 use basalt_bdev::{BlockCount, IoError};
 use basalt_clock::{mark, planted};
@@ -41,7 +42,8 @@ impl WriteKind {
 }
 
 impl SlowPath {
-    /// Writes blocks of one extent with a grant.
+    /// Writes blocks of one extent with a grant. A member may have died unnoticed, so a write that fails on one
+    /// without other data of the volume is repeated elsewhere.
     pub(super) async fn write_granted(
         &self,
         blocks: Range<u64>,
@@ -49,7 +51,29 @@ impl SlowPath {
         fua: bool,
         kind: WriteKind,
     ) -> Result<(), IoError> {
-        let grant = self.grant(&blocks, kind).await?;
+        let (start, mut avoided) = (payload.position(), 0);
+        loop {
+            let grant = self.grant(&blocks, kind, avoided).await?;
+            let Err(error) = self.use_grant(&grant, blocks.clone(), payload, fua, kind).await else {
+                return Ok(());
+            };
+            let disks = grant.chunks.iter().fold(0, |disks, it| disks | 1 << it.destination().disk());
+            match disks & !1 & !avoided & !self.volume.disks_used.load(Ordering::Acquire) {
+                0 => return Err(error),
+                members => avoided |= members,
+            }
+            payload.rewind(start);
+        }
+    }
+
+    async fn use_grant(
+        &self,
+        grant: &WriteGrant,
+        blocks: Range<u64>,
+        payload: &mut SplitPayload,
+        fua: bool,
+        kind: WriteKind,
+    ) -> Result<(), IoError> {
         if planted!("lvol-mapping-before-data") {
             self.end_grant(grant.id, Ok(GrantedData::Cached), fua).await?;
             return self.write_chunks(&grant.chunks, blocks, payload, fua).await;
@@ -100,13 +124,18 @@ impl SlowPath {
         is_done
     }
 
-    /// Asks for the right to write blocks of one extent.
-    pub(super) async fn grant(&self, blocks: &Range<u64>, kind: WriteKind) -> Result<WriteGrant, IoError> {
+    /// Asks for the right to write blocks of one extent, without new space on the `avoided` disks.
+    pub(super) async fn grant(
+        &self,
+        blocks: &Range<u64>,
+        kind: WriteKind,
+        avoided: u64,
+    ) -> Result<WriteGrant, IoError> {
         let (contiguous, is_small) = (kind == WriteKind::Contiguous, kind == WriteKind::Small);
         let extent = self.volume.extent_of(blocks.start);
         let chunks = self.chunks_of(blocks);
         let (head, tail) = if contiguous { (u16::MAX, u16::MAX) } else { self.edges_of(blocks) };
-        let wanted = Wanted { chunks, head, tail, contiguous, is_small };
+        let wanted = Wanted { chunks, head, tail, contiguous, is_small, avoided };
         match self.call(MetadataRequest::GrantWrite { extent, wanted }).await? {
             MetadataResponse::Granted(grant) => Ok(grant),
             _ => Err(IoError::Aborted),

@@ -406,3 +406,26 @@ fn every_planted_bug_is_found() {
         volumes_without_data_on_a_dead_member_notice_nothing,
     )]);
 }
+
+#[test]
+fn a_first_write_leaves_a_member_that_has_died_unnoticed() {
+    for checksums in [false, true] {
+        with_rig(checksums, async move |rig| {
+            let Rig { handle, pool, .. } = rig;
+            for number in [3, 4] {
+                pool.create_volume(NewVolume { checksums, ..thin(number, 8 * MIB) }).await.unwrap();
+            }
+            // Volume 3 goes to the emptier disk, and is then given up, so that the next one goes there too.
+            pool.delete_volume(volume_id(2), Generation(10)).await.unwrap();
+            open(handle, pool, 3).write_durably(0, &page(3)).await.unwrap();
+            assert!(pool.needs_disk(volume_id(3), 1));
+            pool.delete_volume(volume_id(3), Generation(10)).await.unwrap();
+            rig.member.inject(Fault::always(OperationKind::Any, IoError::Medium));
+            open(handle, pool, 4).write_durably(EXTENT - PAGE, &[page(4), page(5)].concat()).await.unwrap();
+            let pool = import(handle, &rig.after_restart()).await;
+            assert_eq!(byte_at(handle, &pool, 4, EXTENT - PAGE).await, 4);
+            assert_eq!(byte_at(handle, &pool, 4, EXTENT).await, 5);
+            assert!(!pool.needs_disk(volume_id(4), 1));
+        });
+    }
+}
