@@ -42,8 +42,8 @@ impl WriteKind {
 }
 
 impl SlowPath {
-    /// Writes blocks of one extent with a grant. A member may have died unnoticed, so a write that fails on one
-    /// without other data of the volume is repeated elsewhere.
+    /// Writes blocks of one extent with a grant. A member may have died unnoticed, so a write that fails on
+    /// one without other data of the volume is repeated elsewhere.
     pub(super) async fn write_granted(
         &self,
         blocks: Range<u64>,

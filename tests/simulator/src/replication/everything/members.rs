@@ -176,9 +176,9 @@ impl World {
         if vanishes { Ok(()) } else { self.bring_back(victim) }
     }
 
-    /// Names a blank disk in place of the first one. Only a lead that works is replaced under crashes, because
-    /// the metadata of a dead one is in the daemon's memory. A dead lead fails the flushes of its whole pool, so
-    /// it dies only if each volume there has another replica.
+    /// Names a blank disk in place of the first one. Only a lead that works is replaced under crashes,
+    /// because the metadata of a dead one is in the daemon's memory. A dead lead fails the flushes of its
+    /// whole pool, so it dies only if each volume there has another replica.
     fn replace_lead(&mut self, victim: &Victim, may_die: bool) -> Result<(), Violation> {
         let (node, name) = (victim.node, node_name(victim.node));
         let dies = may_die

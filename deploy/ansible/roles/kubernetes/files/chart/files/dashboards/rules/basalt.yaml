@@ -269,6 +269,13 @@ groups:
     annotations:
       summary: 'Volume {{ $labels.volume }}{{ with printf "basalt_volume_info{volume=%q,claim=~`.+`}" $labels.volume | query }} (claim {{ first . | label "claim" }}){{ end }} has no second replica in sync'
       description: One more failure stops it, or loses its data. Stop no node before `kubectl basalt volume show {{ $labels.volume }}` lists two.
+  - alert: BasaltVolumeBelowMinInSync
+    expr: max by (volume) (basalt_volume_replicas_in_sync) < (max by (volume) (basalt_volume_replicas_min_in_sync) > 1)
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: 'Writes to volume {{ $labels.volume }}{{ with printf "basalt_volume_info{volume=%q,claim=~`.+`}" $labels.volume | query }} (claim {{ first . | label "claim" }}){{ end }} wait for a replica'
+      description: Fewer replicas are in sync than its minInSync. Bring one back or lower that number; `kubectl basalt volume show {{ $labels.volume }}` lists them.
   - alert: BasaltRebuildStalled
     expr: >-
       max by (volume) (basalt_volume_replicas_rebuilding) > 0
