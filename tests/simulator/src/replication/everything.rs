@@ -102,7 +102,7 @@ pub fn pairs() -> impl Iterator<Item = Pair> {
     let all = FEATURES.into_iter().flat_map(|feature| FAULTS.map(|fault| (feature, fault)));
     // A pool with a cache keeps its disks.
     let is_cached = |feature| CACHES.iter().any(|(_, name)| *name == feature);
-    all.filter(move |pair| !HOPELESS.contains(pair) && !(is_cached(pair.0) && pair.1.ends_with(" member")))
+    all.filter(move |pair| !(HOPELESS.contains(pair) || (is_cached(pair.0) && pair.1.ends_with(" member"))))
 }
 
 /// Runs the scenario.
