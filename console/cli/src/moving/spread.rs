@@ -1,7 +1,7 @@
 //! Placement of a move's worker away from the spread group of the claim that it fills.
 //!
 //! The new volume is provisioned for the staging claim, whose name gives no group. That volume goes to the
-//! worker's node, and strict locality keeps it there for good.
+//! worker's node, and strict locality keeps it there permanently.
 
 use std::collections::BTreeSet;
 
