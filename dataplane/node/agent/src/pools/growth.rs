@@ -71,7 +71,10 @@ async fn add_opened(
     {
         return Err(of_the_pool(pool, joining.pool, &path, found).await);
     }
-    let replaces = joining.may_replace && matches!(content, DiskContent::Blank);
+    // An addition that a crash has interrupted leaves a label which the pool does not know.
+    let is_unfinished = matches!(&content, DiskContent::Pool(found)
+        if found.pool == pool.id() && pool.disks().iter().all(|disk| disk.record.id != found.disk));
+    let replaces = joining.may_replace && (is_unfinished || matches!(content, DiskContent::Blank));
     if let Some(missing) = pool.disks().iter().find(|disk| disk.is_missing() && !replaces) {
         if joining.pool.renewal.is_some() && matches!(content, DiskContent::Blank) {
             return Err(super::renewal::blank(&path));
