@@ -35,6 +35,8 @@ pub(super) struct Replay {
     pub(super) used: bool,
     /// Volumes in groups whose validity depends on a missing disk.
     pub(super) undecided: BTreeSet<VolumeId>,
+    /// True if such a group lies after a gap. Only that disk can tell whether a power failure made the gap.
+    pub(super) has_undecided_gap: bool,
 }
 
 /// Groups that were found in both journals.
@@ -46,6 +48,7 @@ struct FoundGroups {
     last_seen: Option<u64>,
     /// True if a valid group lies after a gap.
     damaged: bool,
+    has_undecided_gap: bool,
 }
 
 /// Returns whether a group is valid now. `None`: that depends on a missing disk. `vacant` has the bits of the
@@ -68,7 +71,7 @@ pub(super) async fn read_journals(
     root: &Root,
     is_valid: impl Fn(GroupValidity) -> Option<bool>,
 ) -> Result<Replay, DiskFault> {
-    let FoundGroups { groups, copies, last_seen, damaged } =
+    let FoundGroups { groups, copies, last_seen, damaged, has_undecided_gap } =
         find_groups(lead, superblock, root.first_group, &is_valid).await?;
     // Apply all groups up to the last flushed one, and after it those up to the first invalid one.
     let flushed = groups.iter().rposition(|group| group.validity == GroupValidity::Always);
@@ -90,7 +93,16 @@ pub(super) async fn read_journals(
         records.truncate(records.len().min(2));
     }
     let (next, used) = (last_seen.map_or(0, |seen| seen + 1), last_seen >= Some(root.first_group));
-    Ok(Replay { records, durable_records, next, damaged, single_copy_groups, used, undecided })
+    Ok(Replay {
+        records,
+        durable_records,
+        next,
+        damaged,
+        single_copy_groups,
+        used,
+        undecided,
+        has_undecided_gap,
+    })
 }
 
 /// Finds the groups in the checkpoint's own journal, then those in the other journal, which were written
@@ -102,7 +114,7 @@ async fn find_groups(
     is_valid: impl Fn(GroupValidity) -> Option<bool>,
 ) -> Result<FoundGroups, DiskFault> {
     let (mut groups, mut copies, mut next) = (Vec::new(), Vec::new(), first_group);
-    let (mut last_seen, mut damaged) = (next.checked_sub(1), false);
+    let (mut last_seen, mut damaged, mut has_undecided_gap) = (next.checked_sub(1), false, false);
     let block = lead.block().bytes() as usize;
     // One buffer for both journals: malloc would take a second one of that size from the heap, and keep it.
     let mut bytes = Vec::new();
@@ -129,14 +141,15 @@ async fn find_groups(
         }
         for (sequence, validity) in later_groups(&bytes, id(next), block) {
             last_seen = last_seen.max(Some(sequence));
-            damaged |= is_valid(validity) != Some(false);
+            damaged |= is_valid(validity) == Some(true);
+            has_undecided_gap |= is_valid(validity).is_none();
         }
         if damaged {
             mark!("lvol-journal-damaged");
             break;
         }
     }
-    Ok(FoundGroups { groups, copies, last_seen, damaged })
+    Ok(FoundGroups { groups, copies, last_seen, damaged, has_undecided_gap })
 }
 
 /// Reads a journal into `content`. Blocks with a medium error read as zeroes, and are returned with their

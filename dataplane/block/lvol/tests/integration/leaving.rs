@@ -429,3 +429,21 @@ fn a_first_write_leaves_a_member_that_has_died_unnoticed() {
         });
     }
 }
+
+#[test]
+fn a_power_failure_that_takes_a_member_away_damages_no_journal() {
+    with_rig(false, async |rig| {
+        let Rig { handle, two, .. } = rig;
+        let work = async {
+            for extent in 1..7 {
+                two.write(extent * EXTENT, &page(4)).await.unwrap();
+            }
+        };
+        rig.crashing(work, async |disks, _| {
+            let pool = Pool::import_without_missing(handle, CLUSTER, named_all(&disks[..1])).await.unwrap();
+            assert!(matches!(pool.health(), PoolHealth::Online), "{:?}", pool.health());
+            assert_eq!(byte_at(handle, &pool, 1, 0).await, 1);
+        })
+        .await;
+    });
+}
