@@ -240,7 +240,11 @@ fn a_volume_that_has_left_a_member_does_not_depend_on_it() {
             assert_eq!([2, 3].map(|number| pool.needs_disk(volume_id(number), 1)), [has_grant; 2]);
 
             rig.member.inject(Fault::always(OperationKind::Any, IoError::Medium));
-            assert!(two.write(2 * EXTENT, &page(5)).await.is_err(), "the death is not known yet");
+            assert_eq!(
+                two.write(2 * EXTENT, &page(5)).await.is_err(),
+                has_grant,
+                "before the death is known"
+            );
             rig.one.write(EXTENT, &page(6)).await.unwrap();
             rig.one.flush().await.unwrap();
             two.write(2 * EXTENT, &page(5)).await.unwrap();
