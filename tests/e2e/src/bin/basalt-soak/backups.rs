@@ -29,9 +29,11 @@ pub(crate) fn start(pods: &Pods) -> Result<()> {
         })])
     };
     apply("BackupTarget", "folder", json!({"url": "file:///run/shared/backups", "keySecret": "backup-key"}))?;
+    // The neighbours of some faults are not to be backed up.
+    pods.kubectl(&["label", "pvc", &database::claim().name, "saved=yes"])?;
+    let selector = json!({"matchLabels": {"saved": "yes"}});
     for (name, task) in SCHEDULES {
-        let mut spec =
-            json!({"task": task, "cron": "* * * * *", "selector": {}, "retention": {"count": RETENTION}});
+        let mut spec = json!({"task": task, "cron": "* * * * *", "selector": selector, "retention": {"count": RETENTION}});
         if task == "Backup" {
             spec["target"] = json!("folder");
         }
