@@ -355,9 +355,7 @@ fn programs_environment() -> Result<[(&'static str, OsString); 2]> {
 /// Returns the steps that check sources and crates. The builds that can wait for the CPU come before the
 /// unit tests, and use what the clusters leave.
 fn of_crates() -> Result<Vec<Step>> {
-    // With a test, cargo enables the features of dev-dependencies, and so reuses the other steps' libraries
-    // (The Cargo Book, "Feature resolver version 2").
-    let build = "cargo build --profile=test --workspace --locked --bin=basalt-simulator --test=fabric";
+    let build = "cargo build --profile=test --workspace --locked --bin=basalt-simulator";
     let seeds = [words(build)].into_iter().chain(seed_runs(&[built("basalt-simulator")?], Tier::Quick));
     let tests = "cargo test --no-run --workspace --locked --lib --bins --tests";
     let clippy = "cargo clippy --workspace --all-targets --locked -- --deny warnings";
