@@ -28,7 +28,7 @@ impl<'a> Review<'a> {
         let is_stuck = retained.len() < goal.count && self.notes.failed_searches > 0;
         let replica = is_stuck.then(|| self.replica_in_wrong_pool(goal)).flatten()?;
         let goes = match self.has_other_pool(replica, goal) {
-            true => replica.role != ReplicaRole::InSync || self.take_turn(replica.node()),
+            true => !self.can_stay(replica, goal) || self.take_turn(replica.node()),
             false => self.keeps_its_pool_full(replica, goal),
         };
         goes.then_some(replica.id)
@@ -48,7 +48,6 @@ impl<'a> Review<'a> {
     /// Returns a replica whose pool is drained, or has no room for its rebuild, if the volume can spare it.
     fn replica_in_wrong_pool(&self, goal: &Goal<'_>) -> Option<&'a Replica> {
         let (state, set) = (self.state, self.replication);
-        let least = state.volumes().get(&self.id)?.spec.policy().in_sync_min() as usize;
         set.replicas.iter().find(|replica| {
             let is_sound_other = |other: &Replica| {
                 other.id != replica.id
@@ -58,12 +57,18 @@ impl<'a> Review<'a> {
                     && !state.counts_as_down(other.node())
                     && !state.nodes.distrusts(&other.placement)
             };
-            let works = replica.role.is_member();
-            (state.nodes.is_drained(&replica.placement) || !(works || self.has_room(replica, goal.demand)))
+            let can_stay = self.can_stay(replica, goal);
+            (state.nodes.is_drained(&replica.placement) || !can_stay)
                 && self.is_available(replica)
                 && self.has_writable_pool(replica)
-                && set.suffices(Need::Redundancy(if works { least.max(2) } else { 2 }), is_sound_other)
+                && set
+                    .suffices(if can_stay { self.spare_need() } else { Need::Redundancy(2) }, is_sound_other)
         })
+    }
+
+    /// Returns true if a replica is in sync, or can catch up where it is.
+    fn can_stay(&self, replica: &Replica, goal: &Goal<'_>) -> bool {
+        replica.role.is_member() || self.has_room(replica, goal.demand)
     }
 
     fn has_other_pool(&mut self, replica: &Replica, goal: &Goal<'_>) -> bool {
@@ -85,12 +90,19 @@ impl<'a> Review<'a> {
             && self.notes.timers.lasted(Condition::PoolNearFull(replica.id), timeout)
     }
 
-    /// Returns true if a working replica of a node may go. No more go at a time than the node rebuilds.
+    /// Returns true if a working replica of a node may go. No more go at a time than the node rebuilds. Only
+    /// a placed successor claims its room, so the next replica waits for that.
     fn take_turn(&mut self, node: &NodeName) -> bool {
         let (state, id, turns) = (self.state, self.id, &mut self.turns.0);
-        turns.retain(|other, _| *other != id && state.volumes().contains_key(other));
-        let taken = turns.values().filter(|other| *other == node).count();
-        let has_turn = taken < state.repair_policy().rebuilds_per_node as usize;
+        turns.retain(|other, _| state.volumes().contains_key(other));
+        let taken = || turns.iter().filter(|(_, other)| *other == node).map(|(other, _)| *other);
+        let has_successor = |other: VolumeId| {
+            let replica = state.data.replication(other).and_then(|set| set.on(node));
+            replica.is_some_and(|replica| !state.nodes.is_drained(&replica.placement))
+        };
+        let has_turn = taken().any(|other| other == id)
+            || (taken().count() < state.repair_policy().rebuilds_per_node as usize
+                && taken().all(has_successor));
         turns.extend(has_turn.then(|| (id, node.clone())));
         has_turn
     }

@@ -11,12 +11,18 @@ use crate::data::{Need, Replica, VolumeHealth};
 use basalt_ids::ReplicaId;
 
 impl<'a> Review<'a> {
-    /// Returns an in-sync replica in a full pool, if only one in-sync replica has room.
+    /// Returns the in-sync replicas that must stay if one is given up without a successor.
+    pub(super) fn spare_need(&self) -> Need {
+        let least = self.state.volumes().get(&self.id).map_or(1, |volume| volume.spec.policy().in_sync_min());
+        Need::Redundancy(least.max(2) as usize)
+    }
+
+    /// Returns an in-sync replica in a full pool, if too few others have room for the mirror to drop it.
     fn starved_replica(&self) -> Option<&'a Replica> {
         let set = self.replication;
         let full = set.online_members().find(|member| member.is_full())?;
         let has_room = |member: &Replica| !member.is_full() && self.is_available(member);
-        (set.suffices(Need::Serve, has_room) && !set.suffices(Need::Redundancy(2), has_room)).then_some(full)
+        (set.suffices(Need::Serve, has_room) && !set.suffices(self.spare_need(), has_room)).then_some(full)
     }
 
     /// Returns true if a replica that is out of sync can be rebuilt, or is being created for that. A pool

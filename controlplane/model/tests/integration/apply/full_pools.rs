@@ -112,14 +112,38 @@ fn a_drained_pool_is_emptied_into_another_of_its_node_a_few_replicas_at_a_time()
     played.drain(0, Drain::Pool(pool()), true);
     let degraded =
         |played: &Played| played.state.volumes().values().filter(|it| it.in_sync_count() < 3).count();
-    (0..5).for_each(|_| played.pass(20));
+    (0..10).for_each(|_| played.pass(20));
     assert_eq!(degraded(&played), 4);
     let sets = played.state.volumes().values().filter_map(|volume| volume.replication.as_ref());
     assert_eq!(sets.filter_map(|set| set.misplaced.as_ref()).next(), None, "the drain is not blocked");
     played.slow = false;
-    (0..10).for_each(|_| played.pass(20));
+    (0..20).for_each(|_| played.pass(20));
     let is_moved = |volume: &Volume| volume.placements().any(|at| at.pool == second);
     assert!(degraded(&played) == 0 && played.state.volumes().values().all(is_moved));
+}
+
+#[test]
+fn no_more_replicas_make_way_than_the_other_pool_has_room_for() {
+    let mut played = Played::of_level(FeatureLevel::SUPPORTED, 3);
+    let spec = |mib: u64| VolumeSpec { size: Bytes(mib << 20), thin: false, ..replicated(3) };
+    (0..3).for_each(|n| played.create(n, spec(200)).unwrap());
+    let second = add_pool(&mut played, 0);
+    let selector = Selector { node: Some(node(0)), pool: Some(second.clone()), ..Selector::default() };
+    played.create(3, VolumeSpec { replicas: 1, selector, ..spec(650) }).unwrap();
+    played.drain(0, Drain::Pool(pool()), true);
+    (0..10).for_each(|_| played.pass(20));
+    let replicated = || played.state.volumes().values().filter(|volume| volume.spec.replicas == 3);
+    assert!(replicated().all(|volume| volume.in_sync_count() == 3));
+    assert_eq!(replicated().filter(|volume| volume.placements().any(|at| at.pool == second)).count(), 1);
+}
+
+#[test]
+fn a_full_replica_that_the_minimum_needs_gets_a_successor_at_once() {
+    let mut played = serving(FeatureLevel::SUPPORTED, 4, 3);
+    played.change(minimum(3)).unwrap();
+    played.slow = true;
+    fill(&mut played, &[1], 0);
+    assert_eq!((played.replicas(), played.members()), (vec![0, 1, 2, 3], vec![0, 1, 2]));
 }
 
 #[test]
