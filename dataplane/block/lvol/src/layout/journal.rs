@@ -199,6 +199,14 @@ pub fn decode_group(bytes: &[u8], id: GroupId, block_bytes: usize) -> Result<Gro
         offset += block_bytes;
     }
     let (header, copy) = found.ok_or(DamageReason::Checksum)?;
+    Ok(Group {
+        validity: GroupValidity::of(&header),
+        records: records_of(&header, copy)?,
+        bytes: 2 * copy.len(),
+    })
+}
+
+fn records_of(header: &RawHeader, copy: &[u8]) -> Result<Vec<JournalRecord>, DamageReason> {
     let mut body = &copy[HEADER_BYTES..HEADER_BYTES + header.bytes.get() as usize];
     let mut records = Vec::new();
     for _ in 0..header.records.get() {
@@ -209,8 +217,7 @@ pub fn decode_group(bytes: &[u8], id: GroupId, block_bytes: usize) -> Result<Gro
     if !body.is_empty() {
         return Err(DamageReason::Field("length of the records"));
     }
-    let validity = GroupValidity::of(&header);
-    Ok(Group { validity, records, bytes: 2 * copy.len() })
+    Ok(records)
 }
 
 /// Size in bytes of a group at the start of `bytes`, and the number of its intact copies. `None`: neither is
@@ -236,7 +243,7 @@ pub fn group_bytes_max(block_bytes: usize) -> usize {
 }
 
 /// Finds all intact copies of later groups of this checkpoint, from `id` on, and returns their sequence
-/// numbers and validity.
+/// numbers, validity and records.
 ///
 /// A valid one proves that the groups before it were written. So a gap before it is damage, and not the end
 /// of the journal.
@@ -244,12 +251,14 @@ pub fn later_groups(
     bytes: &[u8],
     id: GroupId,
     block_bytes: usize,
-) -> impl Iterator<Item = (u64, GroupValidity)> + '_ {
+) -> impl Iterator<Item = (u64, GroupValidity, Vec<JournalRecord>)> + '_ {
     let starts = (0..bytes.len()).step_by(block_bytes).map(|offset| &bytes[offset..]);
     starts.filter(|rest| rest.starts_with(&MAGIC)).filter_map(move |rest| {
-        let (header, _) = decode_copy(rest, id.pool, block_bytes)?;
+        let (header, copy) = decode_copy(rest, id.pool, block_bytes)?;
         let later = header.checkpoint.get() == id.checkpoint && header.sequence.get() >= id.sequence;
-        later.then(|| (header.sequence.get(), GroupValidity::of(&header)))
+        later.then(|| {
+            (header.sequence.get(), GroupValidity::of(&header), records_of(&header, copy).unwrap_or_default())
+        })
     })
 }
 
@@ -307,7 +316,9 @@ mod tests {
         ] {
             assert_eq!(decode_group(&bytes, other, 512), Err(DamageReason::Checksum));
         }
-        let later = |sequence| later_groups(&bytes, GroupId { sequence, ..ID }, 512).collect::<Vec<_>>();
+        let later = |sequence| {
+            later_groups(&bytes, GroupId { sequence, ..ID }, 512).map(|it| (it.0, it.1)).collect::<Vec<_>>()
+        };
         assert_eq!(later(17), [(17, GroupValidity::Always); 2]);
         assert_eq!((later(3).len(), later(18).len()), (2, 0));
     }

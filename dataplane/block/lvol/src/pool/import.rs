@@ -57,9 +57,7 @@ impl Pool {
         // A pool that stays read-only keeps the groups, so their volumes stay isolated. So does one that was
         // given an old copy of a member, because nobody has given the real one up.
         let mut shortened = std::mem::take(&mut image.replay.undecided);
-        let has_gap = std::mem::take(&mut image.replay.has_undecided_gap);
         if image.read_only().is_some() || !image.stale_disks().is_empty() {
-            image.replay.has_undecided_gap = has_gap;
             image.replay.undecided = std::mem::take(&mut shortened);
         }
         Self::import_image(handle, image, shortened).await

@@ -35,8 +35,6 @@ pub(super) struct Replay {
     pub(super) used: bool,
     /// Volumes in groups whose validity depends on a missing disk.
     pub(super) undecided: BTreeSet<VolumeId>,
-    /// True if such a group lies after a gap. Only that disk can tell whether a power failure made the gap.
-    pub(super) has_undecided_gap: bool,
 }
 
 /// Groups that were found in both journals.
@@ -48,7 +46,8 @@ struct FoundGroups {
     last_seen: Option<u64>,
     /// True if a valid group lies after a gap.
     damaged: bool,
-    has_undecided_gap: bool,
+    /// Volumes in groups after a gap, if only a missing disk can tell whether a power failure made it.
+    undecided: BTreeSet<VolumeId>,
 }
 
 /// Returns whether a group is valid now. `None`: that depends on a missing disk. `vacant` has the bits of the
@@ -71,14 +70,13 @@ pub(super) async fn read_journals(
     root: &Root,
     is_valid: impl Fn(GroupValidity) -> Option<bool>,
 ) -> Result<Replay, DiskFault> {
-    let FoundGroups { groups, copies, last_seen, damaged, has_undecided_gap } =
+    let FoundGroups { groups, copies, last_seen, damaged, mut undecided } =
         find_groups(lead, superblock, root.first_group, &is_valid).await?;
     // Apply all groups up to the last flushed one, and after it those up to the first invalid one.
     let flushed = groups.iter().rposition(|group| group.validity == GroupValidity::Always);
     let flushed = flushed.map_or(0, |last| last + 1);
     let valid = groups[flushed..].iter().take_while(|group| is_valid(group.validity) == Some(true));
     let mut count = flushed + valid.count();
-    let mut undecided = BTreeSet::new();
     if groups.get(count).is_some_and(|group| is_valid(group.validity).is_none()) {
         undecided.extend(groups[count..].iter().flat_map(|group| &group.records).map(|record| record.volume));
     }
@@ -93,16 +91,7 @@ pub(super) async fn read_journals(
         records.truncate(records.len().min(2));
     }
     let (next, used) = (last_seen.map_or(0, |seen| seen + 1), last_seen >= Some(root.first_group));
-    Ok(Replay {
-        records,
-        durable_records,
-        next,
-        damaged,
-        single_copy_groups,
-        used,
-        undecided,
-        has_undecided_gap,
-    })
+    Ok(Replay { records, durable_records, next, damaged, single_copy_groups, used, undecided })
 }
 
 /// Finds the groups in the checkpoint's own journal, then those in the other journal, which were written
@@ -114,7 +103,7 @@ async fn find_groups(
     is_valid: impl Fn(GroupValidity) -> Option<bool>,
 ) -> Result<FoundGroups, DiskFault> {
     let (mut groups, mut copies, mut next) = (Vec::new(), Vec::new(), first_group);
-    let (mut last_seen, mut damaged, mut has_undecided_gap) = (next.checked_sub(1), false, false);
+    let (mut last_seen, mut damaged, mut undecided) = (next.checked_sub(1), false, BTreeSet::new());
     let block = lead.block().bytes() as usize;
     // One buffer for both journals: malloc would take a second one of that size from the heap, and keep it.
     let mut bytes = Vec::new();
@@ -139,17 +128,19 @@ async fn find_groups(
             mark!("lvol-journal-unreadable");
             return Err(fault);
         }
-        for (sequence, validity) in later_groups(&bytes, id(next), block) {
+        for (sequence, validity, records) in later_groups(&bytes, id(next), block) {
             last_seen = last_seen.max(Some(sequence));
-            damaged |= is_valid(validity) == Some(true);
-            has_undecided_gap |= is_valid(validity).is_none();
+            match is_valid(validity) {
+                Some(is_valid) => damaged |= is_valid,
+                None => undecided.extend(records.iter().map(|record| record.volume)),
+            }
         }
         if damaged {
             mark!("lvol-journal-damaged");
             break;
         }
     }
-    Ok(FoundGroups { groups, copies, last_seen, damaged, has_undecided_gap })
+    Ok(FoundGroups { groups, copies, last_seen, damaged, undecided })
 }
 
 /// Reads a journal into `content`. Blocks with a medium error read as zeroes, and are returned with their

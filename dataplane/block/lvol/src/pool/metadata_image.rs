@@ -256,7 +256,7 @@ impl MetadataImage {
             mark!("lvol-metadata-unreadable");
             return Some(ReadOnlyReason::Unreadable);
         }
-        if !self.replay.undecided.is_empty() || self.replay.has_undecided_gap {
+        if !self.replay.undecided.is_empty() {
             // A checkpoint would drop groups that may be valid once the missing disk is back.
             return Some(ReadOnlyReason::Unreadable);
         }

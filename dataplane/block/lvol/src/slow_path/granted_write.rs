@@ -51,16 +51,16 @@ impl SlowPath {
         fua: bool,
         kind: WriteKind,
     ) -> Result<(), IoError> {
-        let (start, mut avoided) = (payload.position(), 0);
+        let (start, mut avoided, mut cause) = (payload.position(), 0, None);
         loop {
-            let grant = self.grant(&blocks, kind, avoided).await?;
+            let grant = self.grant(&blocks, kind, avoided).await.map_err(|error| cause.unwrap_or(error))?;
             let Err(error) = self.use_grant(&grant, blocks.clone(), payload, fua, kind).await else {
                 return Ok(());
             };
             let disks = grant.chunks.iter().fold(0, |disks, it| disks | 1 << it.destination().disk());
             match disks & !1 & !avoided & !self.volume.disks_used.load(Ordering::Acquire) {
                 0 => return Err(error),
-                members => avoided |= members,
+                members => (avoided, cause) = (avoided | members, Some(error)),
             }
             payload.rewind(start);
         }
