@@ -276,6 +276,7 @@ async fn delete_volume(node: &Node, job: &Job, id: VolumeId, desired: &DesiredNo
     if result.is_ok() {
         mark!("agent-volume-deleted");
         node.volumes.mark_deleted(tombstone);
+        node.pools.forget_stopped(id);
     }
     node.jobs.record(job, result);
 }

@@ -265,6 +265,11 @@ impl Pools {
         self.stopped.borrow_mut().extend(stopped);
     }
 
+    /// Lets a later replica of a volume run, after the node has deleted its copy.
+    pub(crate) fn forget_stopped(&self, id: VolumeId) {
+        self.stopped.borrow_mut().remove(&id);
+    }
+
     /// Fails for a volume that is kept stopped. One that is isolated has a problem of its own.
     pub(crate) fn check_running(&self, pool: &PoolClient, id: VolumeId) -> Result<(), Problem> {
         let message = "it has lost unflushed writes with a disk: stop its hosts, and restart the daemon";

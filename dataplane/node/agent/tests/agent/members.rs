@@ -10,7 +10,7 @@ use basalt_agent::{
 use basalt_bdev::{IoError, Lba};
 use basalt_desired::Renewal;
 use basalt_device_mem::{DelayDevice, Delays, Fault, Faults, FaultyDevice, ImageDevice, OperationKind};
-use basalt_ids::PoolId;
+use basalt_ids::{Generation, PoolId};
 use basalt_lvol::{DiskContent, examine};
 use basalt_reactor::Handle;
 
@@ -387,5 +387,36 @@ fn a_volume_that_has_lost_acknowledged_writes_with_the_lead_stays_stopped() {
         rig.restart().await;
         rig.until_sound(3).await;
         assert_eq!(rig.bytes(1).read(0, 4096).await.unwrap(), [1; 4096]);
+    });
+}
+
+#[test]
+fn a_new_copy_of_a_stopped_volume_runs() {
+    run(62, async |handle| {
+        let rig = Rig::new(handle, Duration::ZERO).await;
+        rig.bytes(1).write(8 * MIB, &[3; 4096]).await.unwrap();
+        rig.lead.inject(Fault::always(OperationKind::Any, IoError::Medium));
+        rig.replace_lead().await;
+        rig.until_alone(|report| matches!(health_of(report, 1), VolumeHealth::Faulted(_))).await;
+        let mut rest = rig.listing(4, &["/new", "/b"]);
+        rest.volumes = vec![rest.volumes[1].clone()].into();
+        rig.agent.apply(DesiredNode { tombstones: vec![tombstone(1, 2)], ..rest }).await.unwrap();
+        rig.until_sound(2).await;
+
+        let mut again = rig.listing(5, &["/new", "/b"]);
+        let anew = DesiredVolume {
+            generation: Generation(3),
+            provision: Provision::Create,
+            ..(*again.volumes[0]).clone()
+        };
+        again.volumes = vec![Arc::new(anew), again.volumes[1].clone()].into();
+        rig.agent.apply(again.clone()).await.unwrap();
+        rig.until(|report| health_of(report, 1) == VolumeHealth::Online).await;
+
+        // Only a job that finds the volume in its pool asks whether it is stopped.
+        let grown = DesiredVolume { generation: Generation(4), ..(*again.volumes[0]).clone() };
+        let volumes = vec![Arc::new(grown), again.volumes[1].clone()].into();
+        rig.agent.apply(DesiredNode { volumes, ..rig.listing(6, &["/new", "/b"]) }).await.unwrap();
+        assert_eq!(health_of(&settled(&rig.handle, &rig.agent).await, 1), VolumeHealth::Online);
     });
 }
