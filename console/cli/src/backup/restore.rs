@@ -240,8 +240,8 @@ impl RestoreArguments {
         if let Some(replicas) = self.replicas {
             spec["replicas"] = json!(replicas);
         }
-        if let Some(least) = saved.min_in_sync.filter(|_| spec["minInSync"].is_null()) {
-            spec["minInSync"] = json!(spec["replicas"].as_u64().unwrap_or(u64::MAX).min(least.into()));
+        if let Some(least) = spec["minInSync"].as_u64().or(saved.min_in_sync.map(u64::from)) {
+            spec["minInSync"] = json!(spec["replicas"].as_u64().unwrap_or(u64::MAX).min(least));
         }
         if let Some(transport) = &self.transport {
             spec["transport"] = json!(transport);
