@@ -135,7 +135,6 @@ pub fn build(shape: Shape, bodies: Vec<Box<dyn NodeBody>>, random: &mut SeededRa
         oracle: Oracle::new(random.fork()),
         tally: Tally::default(),
         faulty: false,
-        turns: 0,
         majorities_to_lose: u32::try_from(random.below(3)).unwrap_or(0),
         tick: timing.tick,
         attempts: 0,

@@ -69,9 +69,10 @@ enum SnapshotStage {
 }
 
 /// Returns the duration of a stage of a snapshot. Some stages outlast an election, or the installation of
-/// the leader's snapshot.
-fn stage_duration(random: &mut SeededRandom) -> Duration {
-    let millis_max = if random.chance(1, 8) { 3_000 } else { 30 };
+/// the leader's snapshot, which takes longer while faults strike.
+fn stage_duration(random: &mut SeededRandom, is_faulty: bool) -> Duration {
+    let (one_in, long) = if is_faulty { (4, 10_000) } else { (8, 3_000) };
+    let millis_max = if random.chance(1, one_in) { long } else { 30 };
     Duration::from_millis(random.below(millis_max))
 }
 
@@ -80,23 +81,30 @@ impl Running {
     ///
     /// # Errors
     /// The member's error, which ends the process.
-    pub fn work(&mut self, world: Instant, random: &mut SeededRandom) -> Result<Outputs, Fatal> {
+    pub fn work(
+        &mut self,
+        world: Instant,
+        random: &mut SeededRandom,
+        is_faulty: bool,
+    ) -> Result<Outputs, Fatal> {
         let outputs = self.member.take_outputs()?;
         match self.snapshot.take_if(|(due, _)| *due <= world) {
             Some((_, SnapshotStage::Begun(job))) => {
-                self.snapshot = Some((world + stage_duration(random), SnapshotStage::Written(job.run()?)));
+                self.snapshot =
+                    Some((world + stage_duration(random, is_faulty), SnapshotStage::Written(job.run()?)));
             }
             Some((_, SnapshotStage::Written(written))) => self.member.finish_snapshot(written)?,
             None => {}
         }
         if let Some(job) = self.member.begin_snapshot()? {
-            self.snapshot = Some((world + stage_duration(random), SnapshotStage::Begun(Box::new(job))));
+            self.snapshot =
+                Some((world + stage_duration(random, is_faulty), SnapshotStage::Begun(Box::new(job))));
         }
         if let Some((_, job)) = self.install.take_if(|(due, _)| *due <= world) {
             self.member.finish_install(job.run()?);
         }
         if let Some(job) = self.member.begin_install() {
-            self.install = Some((world + stage_duration(random), Box::new(job)));
+            self.install = Some((world + stage_duration(random, false), Box::new(job)));
         }
         Ok(outputs)
     }

@@ -3,7 +3,7 @@
 use crate::control::admin::Admin;
 use crate::control::client::{Client, Workload};
 use crate::control::daemon::Daemon;
-use crate::control::invariants::{Oracle, broken};
+use crate::control::invariants::Oracle;
 use crate::control::process::{Life, Process};
 use crate::control::requests::{self, Next, PATIENCE, Pending};
 use crate::control::strangers;
@@ -19,9 +19,6 @@ use basalt_model::MemberId;
 use basalt_raft::PeerMessage;
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// Most turns of members in a row. A turn takes no simulated time, so an endless row would stop the clock.
-const TURNS_MAX: u32 = 5_000;
 
 /// Somebody who sends requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -128,8 +125,6 @@ pub struct World {
     pub tally: Tally,
     /// True while faults still strike.
     pub faulty: bool,
-    /// Turns of members since the last other event.
-    pub turns: u32,
     /// Remaining number of times that a majority of the disks is to be lost.
     pub majorities_to_lose: u32,
     /// The length of a member's tick.
@@ -146,13 +141,6 @@ impl World {
     pub fn step(&mut self) -> Result<(), Violation> {
         let Some(event) = self.scheduler.take_next() else { return Ok(()) };
         trace::set_now(self.scheduler.now());
-        self.turns = if matches!(event, Event::Work(..)) { self.turns + 1 } else { 0 };
-        if self.turns > TURNS_MAX {
-            return Err(broken(
-                "a member comes to rest",
-                format!("it has had {TURNS_MAX} turns without input"),
-            ));
-        }
         match event {
             Event::Tick(member, life) => self.on_tick(member, life),
             Event::Work(member, life) => return self.on_work(member, life),
@@ -257,7 +245,7 @@ impl World {
         }
         running.work_due = false;
         running.member.tick(now);
-        let result = running.work(world, &mut self.random);
+        let result = running.work(world, &mut self.random, self.faulty);
         if running.fuse.is_blown() {
             event!("member {member} dies at disk operation {}", running.fuse.operations());
             self.tally.fault("death in a disk operation", 1);

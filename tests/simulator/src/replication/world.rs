@@ -88,6 +88,8 @@ pub(super) struct World {
     pub(super) host_handles: [Handle; 2],
     /// Number of disks that were put in after the first ones.
     blank_disks: u32,
+    /// Second of simulated time, and the revisions that the control plane has made in it.
+    pace: (u64, u64),
     meters: Meters,
     began: Instant,
 }
@@ -157,6 +159,7 @@ impl World {
             spot: 0,
             breakpoints: Vec::new(),
             blank_disks: 0,
+            pace: (0, 0),
             meters,
             began,
         };
@@ -292,6 +295,7 @@ impl World {
         let before = std::mem::replace(&mut self.state, newest.clone());
         if before.incarnation() == self.state.incarnation() {
             check_commitment(&before, &self.state)?;
+            self.check_pace(self.state.revision().0 - before.revision().0)?;
         }
         self.wake_operator();
         self.use_new_volume();
@@ -301,6 +305,21 @@ impl World {
         self.administrator.follow_trash(&self.state);
         (0..self.volumes.len()).for_each(|index| self.follow_roles(index, &before));
         Ok(())
+    }
+
+    /// Ends a run whose control plane repeats a decision for ever. Commits take almost no simulated time, so
+    /// no deadline would be reached.
+    fn check_pace(&mut self, revisions: u64) -> Result<(), Violation> {
+        const REVISIONS_MAX: u64 = 10_000;
+        let second = self.now().as_nanos() / 1_000_000_000;
+        self.pace = (second, revisions + if self.pace.0 == second { self.pace.1 } else { 0 });
+        match self.pace.1 > REVISIONS_MAX {
+            true => Err(control::invariants::broken(
+                "the control plane comes to rest",
+                format!("{} revisions in a second", self.pace.1),
+            )),
+            false => Ok(()),
+        }
     }
 
     fn follow_roles(&mut self, index: usize, before: &State) {
