@@ -58,6 +58,8 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("nightly_a_bypassed_firewall_is_found", |pods| leaves_nothing(pods, firewall::is_bypassed)),
     ("nightly_moving_a_local_volume_survives_kills", |pods| leaves_nothing(pods, moving::a_local_volume)),
     ("nightly_moving_an_image_survives_kills", |pods| leaves_nothing(pods, moving::an_image)),
+    // Later scenarios change the tag of the images, and leave out that of the worker.
+    ("nightly_tenants_migrate_their_volumes_apart", |pods| leaves_nothing(pods, tenants::migrated_apart)),
     ("nightly_import_speed_is_measured", |pods| leaves_nothing(pods, import_speed::measured)),
     ("nightly_readers_share_a_volume", |pods| leaves_nothing(pods, volumes::read_only_many)),
     ("nightly_a_share_refuses_strangers", |pods| leaves_nothing(pods, shares::strangers)),
@@ -80,7 +82,6 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     }),
     ("nightly_tenants_are_held_to_a_quota", |pods| leaves_nothing(pods, tenants::a_quota)),
     ("nightly_tenants_keep_their_volumes_apart", |pods| leaves_nothing(pods, tenants::apart)),
-    ("nightly_tenants_migrate_their_volumes_apart", |pods| leaves_nothing(pods, tenants::migrated_apart)),
     ("nightly_tenants_get_strict_locality", |pods| leaves_nothing(pods, tenants::strictly_local)),
     ("nightly_tenants_get_volumes_with_a_node_down", |pods| leaves_nothing(pods, tenants::degraded)),
     ("nightly_a_pod_waits_for_its_storage_node", |pods| leaves_nothing(pods, failover::storage_node_killed)),
