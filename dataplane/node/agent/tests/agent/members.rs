@@ -407,15 +407,15 @@ fn a_new_copy_of_a_stopped_volume_runs() {
         let anew = DesiredVolume {
             generation: Generation(3),
             provision: Provision::Create,
-            ..(*again.volumes[0]).clone()
+            ..again.volumes[0].clone()
         };
-        again.volumes = vec![Arc::new(anew), again.volumes[1].clone()].into();
+        again.volumes = vec![anew, again.volumes[1].clone()].into();
         rig.agent.apply(again.clone()).await.unwrap();
         rig.until(|report| health_of(report, 1) == VolumeHealth::Online).await;
 
         // Only a job that finds the volume in its pool asks whether it is stopped.
-        let grown = DesiredVolume { generation: Generation(4), ..(*again.volumes[0]).clone() };
-        let volumes = vec![Arc::new(grown), again.volumes[1].clone()].into();
+        let grown = DesiredVolume { generation: Generation(4), ..again.volumes[0].clone() };
+        let volumes = vec![grown, again.volumes[1].clone()].into();
         rig.agent.apply(DesiredNode { volumes, ..rig.listing(6, &["/new", "/b"]) }).await.unwrap();
         assert_eq!(health_of(&settled(&rig.handle, &rig.agent).await, 1), VolumeHealth::Online);
     });
