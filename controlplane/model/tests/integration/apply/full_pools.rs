@@ -128,6 +128,7 @@ fn no_more_replicas_make_way_than_the_other_pool_has_room_for() {
     let spec = |mib: u64| VolumeSpec { size: Bytes(mib << 20), thin: false, ..replicated(3) };
     (0..3).for_each(|n| played.create(n, spec(200)).unwrap());
     let second = add_pool(&mut played, 0);
+    played.pass(1);
     let selector = Selector { node: Some(node(0)), pool: Some(second.clone()), ..Selector::default() };
     played.create(3, VolumeSpec { replicas: 1, selector, ..spec(650) }).unwrap();
     played.drain(0, Drain::Pool(pool()), true);
