@@ -45,6 +45,8 @@ const ENCRYPTED_EVERY: u64 = 4;
 /// One of so many seeds begins at the level of release 0.3.0, rotates the keys of its links, and is upgraded.
 const UPGRADE_EVERY: u64 = 4;
 
+const _: () = assert!(SCRIPTS.len() % 2 == 1, "with an even count, a script meets only some kinds of seeds");
+
 /// Returns true if the mark or planted bug of this name belongs to this scenario.
 pub fn owns(name: &str) -> bool {
     PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && !rot::owns(name)

@@ -29,7 +29,7 @@ const SEEDS: [(&str, u32, u32); 21] = [
     ("cache", 6, 40),
     ("cached-pools", 6, 40),
     ("imports", 4, 60),
-    ("replication", 64, 200),
+    ("replication", 65, 200),
     ("rot", 6, 200),
     ("everything", 12, 400),
     ("overload", 1, 8),

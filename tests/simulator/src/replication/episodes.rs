@@ -151,6 +151,14 @@ impl World {
         Ok(())
     }
 
+    /// Tells the checkers that the target will return with its cache, so that dropping it excuses no loss.
+    #[expect(clippy::unnecessary_wraps, reason = "it is a step of a script")]
+    pub(super) fn rely_on_target(&mut self) -> Result<(), Violation> {
+        let volume = self.volumes.last_mut().expect("episodes begin once a volume is in use");
+        volume.awaited = Some(volume.roles.target);
+        Ok(())
+    }
+
     /// Has the direct host connect and write the last block. Unlike the multipath host, it does not repeat a
     /// write that stays half done. The step ends before the region can become idle and be flushed.
     pub(super) fn write_once(&mut self) -> Result<(), Violation> {

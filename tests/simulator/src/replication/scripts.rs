@@ -318,8 +318,8 @@ pub(super) const SCRIPTS: &[Script] = &[
         name: "power failure of the standbys while the target is cut off",
         bugs: &["mirror-verdict-overrules-intact-member"],
         steps: &[
-            Quiet, Load, Load, WRITE, Strike(Isolation, Target, 9_000), Strike(PowerFailure, Standby, 10),
-            Strike(PowerFailure, Other, 10), Sleep(7_500), Ask(Flush), Inspect,
+            Quiet, Load, Load, WRITE, Do(World::rely_on_target), Strike(Isolation, Target, 9_000),
+            Strike(PowerFailure, Standby, 10), Strike(PowerFailure, Other, 10), Sleep(7_500), Ask(Flush), Inspect,
         ],
     },
     Script {
@@ -460,6 +460,11 @@ pub(super) const SCRIPTS: &[Script] = &[
             Load, Act(Snapshot, Target), Sleep(1_000), Act(Restore, Target), Sleep(2_500), Load, Ask(Discard), Load, Quiet,
             Act(Count, Target), Act(Drain, Member), Await(Mark("begins-as-origin")), Load, OneOf(ABSENCE, Member, 2_000),
         ],
+    },
+    Script {
+        name: "crash of the target beside a full pool",
+        bugs: &[],
+        steps: &[Act(Snapshot, Target), Sleep(600), Act(FillPool, Standby), Sleep(600), Load, OneOf(CRASH, Target, 500), Load],
     },
 ];
 

@@ -88,6 +88,8 @@ pub(super) struct Volume {
     /// Nodes that are dead, with the epoch at their death.
     dead: BTreeMap<usize, Epoch>,
     uncached: BTreeMap<usize, CacheLoss>,
+    /// Node for which a takeover must wait, so that its cache counts even if it is dropped.
+    pub(super) awaited: Option<usize>,
     /// Last planned removal of each node's replica.
     departures: BTreeMap<usize, Departure>,
     /// Floors of the replicas that have left the set since the cluster was last whole.
@@ -111,6 +113,7 @@ impl Volume {
             deposed,
             dead,
             uncached,
+            awaited: None,
             departures,
             floors: BTreeMap::new(),
             meters,
@@ -256,6 +259,7 @@ impl Volume {
         self.check_deposed();
         self.give_up(|_| true);
         self.uncached.clear();
+        self.awaited = None;
         self.floors.clear();
         self.hosts.frozen.borrow_mut().clear();
     }
@@ -273,7 +277,7 @@ impl Volume {
     /// sure of its own.
     fn excuse_cached_writes(&self) {
         let members = self.roles.members();
-        if members.iter().all(|node| self.uncached.contains_key(node))
+        if members.iter().chain(&self.awaited).all(|node| self.uncached.contains_key(node))
             && !members.iter().all(|node| self.has_cache(*node))
         {
             event!("{} may have lost cached writes", self.name);
