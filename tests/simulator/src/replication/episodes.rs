@@ -152,10 +152,13 @@ impl World {
     }
 
     /// Tells the checkers that the target will return with its cache, so that dropping it excuses no loss.
+    /// No takeover waits for a volume that writes through, whose caches hold only unflushed discards.
     #[expect(clippy::unnecessary_wraps, reason = "it is a step of a script")]
     pub(super) fn rely_on_target(&mut self) -> Result<(), Violation> {
         let volume = self.volumes.last_mut().expect("episodes begin once a volume is in use");
-        volume.awaited = Some(volume.roles.target);
+        let caches =
+            self.state.volumes().get(&volume.id).is_some_and(|it| it.spec.policy().unsafe_write_cache);
+        volume.awaited = caches.then_some(volume.roles.target);
         Ok(())
     }
 
