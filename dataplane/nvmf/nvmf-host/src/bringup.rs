@@ -65,6 +65,8 @@ pub struct NamespaceFacts {
     pub nguid: Option<[u8; 16]>,
     /// ANA group, zero without ANA.
     pub ana_group: u32,
+    /// True if deallocated blocks read as zeroes, and Write Zeroes can deallocate.
+    pub deallocates_to_zeroes: bool,
 }
 
 impl NamespaceFacts {
@@ -337,6 +339,7 @@ impl Bringup {
             uuid: None,
             nguid: (page.nguid != [0; 16]).then_some(page.nguid),
             ana_group: page.anagrpid.get(),
+            deallocates_to_zeroes: page.dlfeat & 0xf == identify::DLFEAT_ZEROES,
         });
         Ok(Step::Descriptors(nsid))
     }

@@ -128,6 +128,12 @@ impl Drop for MultipathVolume {
 
 impl State {
     fn begin(&mut self, mut request: Request, block: BlockSize) {
+        // A deallocation has no FUA bit. Where it promises no content, a power failure may take it back.
+        if request.operation == Operation::Unmap
+            && self.host.namespace().is_some_and(|namespace| namespace.deallocates_to_zeroes)
+        {
+            request.operation = Operation::WriteZeroes { unmap: true, fua: true };
+        }
         if let Operation::Write { fua } | Operation::WriteZeroes { fua, .. } = &mut request.operation {
             *fua = true;
         }

@@ -8,3 +8,4 @@ mod link;
 mod renewals;
 mod scene;
 mod takeover;
+mod volume;
