@@ -77,6 +77,12 @@ parameters: {attach: fuse, trashRetention: "0", thin: "true", exposeToPods: "tru
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
+metadata: {name: first}
+provisioner: basalt.storage
+parameters: {attach: fuse, trashRetention: "0", thin: "true", replicas: "1", node: node-1}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
 metadata: {name: lone}
 provisioner: basalt.storage
 volumeBindingMode: WaitForFirstConsumer

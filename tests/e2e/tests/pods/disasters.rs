@@ -8,11 +8,11 @@ use serde_json::Value;
 
 /// A pool is checked while a pod writes to it. The pod waits, and sees no error.
 pub(super) fn pool_checked(pods: &Pods) -> Result<()> {
-    let claim = TestClaim::new("checked");
+    let claim = TestClaim { class: "first", ..TestClaim::new("checked") };
     let writer = Writer::start(pods, &claim, &["node-2"])?;
     let refusal = pods.basalt(&["pool", "check", "node-1"]).err().context("it ran without consent")?;
+    ensure!(format!("{refusal:#}").contains("tests/checked"), "{refusal:#}");
     let volume = name(&claim.volume(pods)?)?;
-    ensure!(format!("{refusal:#}").contains(&volume), "{refusal:#}");
     let said = pods.basalt(&["pool", "check", "node-1", "--yes"])?;
     ensure!(said.contains("nothing is wrong"), "{said}");
     writer.verify()?;
