@@ -22,7 +22,7 @@ const UNSAFE_FOLDERS: &[&str] = &[
     "dataplane/runtime/dma/",
     "dataplane/nvmf/nvmf-rdma/",
     "dataplane/runtime/reactor/",
-    "dataplane/block/crypt/",
+    "dataplane/runtime/cipher/",
     "dataplane/runtime/tls/",
     "dataplane/runtime/xdp/",
     "dataplane/replication/device-nvmf/tests/",

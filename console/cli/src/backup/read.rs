@@ -122,8 +122,7 @@ pub(super) async fn export(
         bail!("{loss}, which `backup verify` lists; a file cannot mark them, so give --zero-lost-blocks");
     }
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let image =
-        Image::create(&asked.file, backup.size, asked.overwrite, key.map(Encryption::new).transpose()?)?;
+    let image = Image::create(&asked.file, backup.size, asked.overwrite, key.map(Encryption::new))?;
     let (file, progress) = (asked.file.display().to_string(), progress("exporting"));
     tokio::select! {
         restored = basalt_backup::restore(&store, &image, backup.id, None, 0, &progress) => restored?,

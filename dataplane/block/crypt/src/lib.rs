@@ -3,18 +3,18 @@
 //! A sector of zeroes maps to itself both ways, so holes, unmaps and writes of zeroes pass unchanged. The
 //! cipher is deterministic, so a compare works on ciphertext. The crate neither stores nor fetches keys.
 
-mod xts;
+mod sectors;
 
 use std::{fmt, mem};
 
 use basalt_bdev::{Completion, DeviceInfo, Filter, Layer, Operation, Request};
+use basalt_cipher::Direction;
 use basalt_dma::{BufferPool, Payload};
 use basalt_ids::DataKey;
 use basalt_reactor::Handle;
-use openssl::error::ErrorStack;
 
-pub use self::xts::SECTOR_BYTES;
-use self::xts::Xts;
+pub use self::sectors::SECTOR_BYTES;
+use self::sectors::SectorCipher;
 
 /// Layer that encrypts a device.
 #[derive(Debug)]
@@ -22,18 +22,15 @@ pub struct Encryption(DataKey);
 
 impl Encryption {
     /// Makes the layer.
-    ///
-    /// # Errors
-    /// The system's OpenSSL does not offer AES-256.
-    pub fn new(key: DataKey) -> Result<Self, ErrorStack> {
-        Xts::encrypting(&key).and(Xts::decrypting(&key)).map(|_| Self(key))
+    #[must_use]
+    pub fn new(key: DataKey) -> Self {
+        Self(key)
     }
 
     /// Decrypts whole sectors outside a device, as those of a backup. `offset` is the byte of the volume at
     /// which they begin.
     pub fn decrypt(&self, offset: u64, sectors: &mut [u8]) {
-        let mut cipher = Xts::decrypting(&self.0).expect("`Encryption::new` has made the same cipher");
-        cipher.in_place(offset / SECTOR_BYTES as u64, sectors);
+        SectorCipher::new(&self.0, Direction::Decrypt).in_place(offset / SECTOR_BYTES as u64, sectors);
     }
 }
 
@@ -41,8 +38,8 @@ impl Layer for Encryption {
     type Filter = EncryptionFilter;
 
     fn filter(&self, handle: &Handle, device: &DeviceInfo) -> EncryptionFilter {
-        let ciphers = Xts::encrypting(&self.0).and_then(|one| Ok((one, Xts::decrypting(&self.0)?)));
-        let (encrypt, decrypt) = ciphers.expect("`Encryption::new` has made the same ciphers");
+        let [encrypt, decrypt] =
+            [Direction::Encrypt, Direction::Decrypt].map(|it| SectorCipher::new(&self.0, it));
         let block_bytes = device.block_size().bytes().into();
         EncryptionFilter { encrypt, decrypt, buffers: handle.buffers().clone(), block_bytes }
     }
@@ -50,8 +47,8 @@ impl Layer for Encryption {
 
 /// Ciphers of one channel.
 pub struct EncryptionFilter {
-    encrypt: Xts,
-    decrypt: Xts,
+    encrypt: SectorCipher,
+    decrypt: SectorCipher,
     buffers: BufferPool,
     block_bytes: u64,
 }
@@ -126,7 +123,7 @@ impl EncryptionFilter {
 
 /// Returns a transformed copy. Each of the equally long `parts` begins at the sector `first`.
 fn transformed(
-    cipher: &mut Xts,
+    cipher: &mut SectorCipher,
     buffers: &BufferPool,
     first: u64,
     source: &Payload,

@@ -25,7 +25,7 @@ fn run(
 ) {
     let mut reactor = Reactor::new(Box::new(RealDriver::new().unwrap()), &ReactorOptions::default());
     let raw = Arc::new(RamDevice::new("ram", Uuid::nil(), block, 1 << 20).unwrap());
-    let layer = Encryption::new(DataKey::new(&hex::decode(KEY).unwrap()).unwrap()).unwrap();
+    let layer = Encryption::new(DataKey::new(&hex::decode(KEY).unwrap()).unwrap());
     let (handle, device) = (reactor.handle(), LayeredDevice::new(Arc::clone(&raw) as _, Arc::new(layer)));
     let task = reactor.handle().spawn(async move { test(handle, raw, device).await });
     let mut timeout = Timeout::new(Duration::from_secs(60));
@@ -121,7 +121,7 @@ fn every_sector_is_that_of_the_xts_of_openssl() {
         let first = [random.next_u64(), u64::MAX - 3, u64::from(u32::MAX)][sectors % 3];
         let mut expected = Vec::new();
         for (index, sector) in (0..).zip(plaintext.chunks_mut(SECTOR_BYTES)) {
-            // Whole batches of zeroes, single sectors, and sectors that only begin with them.
+            // Runs of zeroes, single sectors, and sectors that only begin with them.
             let zeroes =
                 if (8..16).contains(&index) { 512 } else { [0, 0, 511, 512][usize::from(sector[511] % 4)] };
             sector[..zeroes].fill(0);
@@ -130,7 +130,7 @@ fn every_sector_is_that_of_the_xts_of_openssl() {
             expected.extend(if sector == [0; SECTOR_BYTES] { sector.to_vec() } else { ciphertext });
         }
         let key = DataKey::new(&key).unwrap();
-        let ciphers = [Xts::encrypting(&key).unwrap(), Xts::decrypting(&key).unwrap()];
+        let ciphers = [Direction::Encrypt, Direction::Decrypt].map(|it| SectorCipher::new(&key, it));
         for (mut cipher, (from, to)) in
             ciphers.into_iter().zip([(&plaintext, &expected), (&expected, &plaintext)])
         {

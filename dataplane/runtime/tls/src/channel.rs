@@ -230,7 +230,7 @@ impl Channel {
         while taken < offered && !buffers.has_output() {
             if std::mem::take(&mut self.reader.owes_update) || writer.records() >= self.records_per_key {
                 let update = Segment::new(&[KEY_UPDATE, 0, 0, 1, 0]);
-                writer.seal(HANDSHAKE_RECORD, update.len(), [update], &mut buffers.outgoing)?;
+                writer.seal(HANDSHAKE_RECORD, update.len(), [update], &mut buffers.outgoing);
                 writer.update()?;
             }
             let end = offered.min(taken + BATCH_BYTES);
@@ -245,7 +245,7 @@ impl Channel {
                     (rest, missing) = (rest.skip(part.len()), missing - part.len());
                     (!part.is_empty()).then_some(part)
                 });
-                writer.seal(DATA_RECORD, bytes, parts, &mut buffers.outgoing)?;
+                writer.seal(DATA_RECORD, bytes, parts, &mut buffers.outgoing);
                 taken += bytes;
             }
             buffers.drain(wire)?;
@@ -258,8 +258,8 @@ impl Channel {
         let alert = Segment::new(&[1, CLOSE_NOTIFY]);
         if let Some(mut writer) = self.writer.take()
             && !self.buffers.has_output()
-            && writer.seal(ALERT_RECORD, alert.len(), [alert], &mut self.buffers.outgoing).is_ok()
         {
+            writer.seal(ALERT_RECORD, alert.len(), [alert], &mut self.buffers.outgoing);
             let _sent = self.buffers.drain(wire);
         }
     }

@@ -1,12 +1,8 @@
-//! Record protection of one direction: OpenSSL's AES-GCM with the keys and nonces of RFC 8446, 5.2 to 7.3.
-#![allow(unsafe_code, reason = "plaintext may lie in memory to which no reference may be formed")]
+//! Record protection of one direction: AES-GCM with the keys and nonces of RFC 8446, 5.2 to 7.3.
 
-use std::ffi::c_int;
-
+pub(crate) use basalt_cipher::TAG_BYTES;
+use basalt_cipher::{Forged, Gcm, NONCE_BYTES};
 use basalt_dma::Segment;
-use foreign_types::ForeignType;
-use openssl::cipher::Cipher;
-use openssl::cipher_ctx::CipherCtx;
 use openssl::error::ErrorStack;
 use openssl::md::Md;
 use openssl::pkey::Id;
@@ -15,8 +11,6 @@ use zeroize::Zeroizing;
 
 /// Bytes of a record's header (RFC 8446, 5.1).
 pub(crate) const HEADER_BYTES: usize = 5;
-/// Bytes of a record's authentication tag.
-pub(crate) const TAG_BYTES: usize = 16;
 /// Content type of data, and the outer type of every protected record.
 pub(crate) const DATA_RECORD: u8 = 23;
 
@@ -25,23 +19,20 @@ pub(crate) type Secret = Zeroizing<Vec<u8>>;
 
 /// Key and sequence number of one direction.
 pub(crate) struct RecordCipher {
-    context: CipherCtx,
+    gcm: Gcm,
     secret: Secret,
-    iv: [u8; 12],
+    iv: [u8; NONCE_BYTES],
     sequence: u64,
 }
 
 impl RecordCipher {
     /// Cipher of a secret that has protected no record yet.
     pub(crate) fn new(secret: Secret) -> Result<Self, ErrorStack> {
-        let cipher = if secret.len() == 48 { Cipher::aes_256_gcm() } else { Cipher::aes_128_gcm() };
-        let (mut key, mut iv) = (Zeroizing::new(vec![0; cipher.key_length()]), [0; 12]);
+        let key_bytes = if secret.len() == 48 { 32 } else { 16 };
+        let (mut key, mut iv) = (Zeroizing::new(vec![0; key_bytes]), [0; NONCE_BYTES]);
         expand(&secret, "tls13 key", &mut key)?;
         expand(&secret, "tls13 iv", &mut iv)?;
-        let mut context = CipherCtx::new()?;
-        // GCM has one key schedule for both directions.
-        context.encrypt_init(Some(cipher), Some(&key), None)?;
-        Ok(Self { context, secret, iv, sequence: 0 })
+        Ok(Self { gcm: Gcm::new(&key), secret, iv, sequence: 0 })
     }
 
     /// Moves on to the next secret, after a `KeyUpdate` (RFC 8446, 7.2).
@@ -58,20 +49,14 @@ impl RecordCipher {
         bytes: usize,
         parts: impl IntoIterator<Item = Segment<'a>>,
         output: &mut Vec<u8>,
-    ) -> Result<(), ErrorStack> {
+    ) {
         let [low, high, ..] = (bytes + 1 + TAG_BYTES).to_le_bytes();
-        let (header, nonce) = ([DATA_RECORD, 3, 3, high, low], self.nonce());
+        let (header, nonce, kind) = ([DATA_RECORD, 3, 3, high, low], self.nonce(), [kind]);
         self.advance();
-        self.context.encrypt_init(None, None, Some(&nonce))?;
-        self.context.cipher_update(&header, None)?;
         output.extend_from_slice(&header);
-        parts.into_iter().try_for_each(|part| self.encrypt(part, output))?;
-        self.encrypt(Segment::new(&[kind]), output)?;
-        let mut tag = [0; TAG_BYTES];
-        self.context.cipher_final(&mut [])?;
-        self.context.tag(&mut tag)?;
-        output.extend_from_slice(&tag);
-        Ok(())
+        // `skip` shortens the parts' lifetime to that of the last one.
+        let parts = parts.into_iter().map(|part| part.skip(0)).chain([Segment::new(&kind)]);
+        self.gcm.seal(&nonce, &header, parts, output);
     }
 
     /// Decrypts a record into `parts`, which must have room for all but its last byte, and returns that
@@ -80,22 +65,16 @@ impl RecordCipher {
         &mut self,
         record: &[u8],
         parts: impl IntoIterator<Item = &'a mut [u8]>,
-    ) -> Result<u8, ErrorStack> {
+    ) -> Result<u8, Forged> {
         let (header, body) = record.split_at(HEADER_BYTES);
-        let (mut text, tag) = body.split_at(body.len() - TAG_BYTES);
-        let (nonce, mut last) = (self.nonce(), [0]);
-        self.context.decrypt_init(None, None, Some(&nonce))?;
-        self.context.cipher_update(header, None)?;
-        for part in parts {
-            let count = part.len().min(text.len() - 1);
-            if count > 0 {
-                self.context.cipher_update(&text[..count], Some(part))?;
-                text = &text[count..];
-            }
-        }
-        self.context.cipher_update(text, Some(&mut last))?;
-        self.context.set_tag(tag)?;
-        self.context.cipher_final(&mut [])?;
+        let (text, tag) = body.split_last_chunk().ok_or(Forged)?;
+        let (nonce, mut last, mut left) = (self.nonce(), [0], text.len().checked_sub(1).ok_or(Forged)?);
+        let parts = parts.into_iter().map(|part| {
+            let count = part.len().min(left);
+            left -= count;
+            &mut part[..count]
+        });
+        self.gcm.open(&nonce, header, (text, *tag), parts.chain([&mut last[..]]))?;
         Ok(last[0])
     }
 
@@ -108,27 +87,10 @@ impl RecordCipher {
         self.sequence += 1;
     }
 
-    fn nonce(&self) -> [u8; 12] {
+    fn nonce(&self) -> [u8; NONCE_BYTES] {
         let mut nonce = self.iv;
         nonce[4..].iter_mut().zip(self.sequence.to_be_bytes()).for_each(|(byte, other)| *byte ^= other);
         nonce
-    }
-
-    fn encrypt(&mut self, part: Segment<'_>, output: &mut Vec<u8>) -> Result<(), ErrorStack> {
-        let (bytes, mut written) = (c_int::try_from(part.len()).expect("a part of one record"), 0);
-        output.reserve(part.len());
-        // SAFETY: the segment is readable, and GCM writes as many bytes as it reads, for which `reserve` made
-        // room. The length is set only after they are written. A lent source may be written meanwhile: no
-        // reference to it is formed, and the tag covers the ciphertext.
-        unsafe {
-            let (context, end) = (self.context.as_ptr(), output.as_mut_ptr().add(output.len()));
-            let result = openssl_sys::EVP_EncryptUpdate(context, end, &raw mut written, part.as_ptr(), bytes);
-            if (result, written) != (1, bytes) {
-                return Err(ErrorStack::get());
-            }
-            output.set_len(output.len() + part.len());
-        }
-        Ok(())
     }
 }
 

@@ -224,7 +224,7 @@ fn records_that_are_replayed_or_break_the_protocol_end_the_connection() {
         let [secret, _] = library::traffic_secrets(pair.theirs.ssl()).unwrap();
         let mut cipher = RecordCipher::new(secret).unwrap();
         for (kind, content) in records {
-            cipher.seal(*kind, content.len(), [Segment::new(content)], &mut bytes).unwrap();
+            cipher.seal(*kind, content.len(), [Segment::new(content)], &mut bytes);
         }
         pair.pipe.0.borrow_mut().extend(bytes.repeat(times));
         assert_eq!(pair.receive([0, 5]), (b"twice".repeat(times - 1), None), "{index}");
@@ -386,7 +386,7 @@ fn short_handshakes_have_the_documented_bytes() {
     };
     assert_eq!(proof, clients_proof);
     let (pipe, data, mut record) = (Pipe(RefCell::default(), usize::MAX), Segment::new(b"data"), Vec::new());
-    RecordCipher::new(clients_secret.into()).unwrap().seal(23, 4, [data], &mut record).unwrap();
+    RecordCipher::new(clients_secret.into()).unwrap().seal(23, 4, [data], &mut record);
     assert_eq!(client.send(&pipe, &[data]).ok(), Some(Sent::Bytes(4)));
     assert_eq!(Vec::from(pipe.0.take()), record);
 }

@@ -35,7 +35,7 @@ fn bare(key: &DataKey, unit: usize, time: Duration) -> Result<f64> {
 pub(super) fn cost(effort: &Effort) -> Result<Vec<Line>> {
     let key = DataKey::new(&Vec::from_iter(0..64)).context("the key is invalid")?;
     let plain: Arc<dyn BlockDevice> = Arc::new(RamDevice::new("ram", Uuid::nil(), BlockSize::B512, 4 * MIB)?);
-    let encrypted = LayeredDevice::new(Arc::clone(&plain), Arc::new(Encryption::new(key.clone())?));
+    let encrypted = LayeredDevice::new(Arc::clone(&plain), Arc::new(Encryption::new(key.clone())));
     let mut rig = Rig::new()?;
     rig.fill(&encrypted)?;
     let lines = [

@@ -125,10 +125,7 @@ fn data_key(id: KeyId) -> DataKey {
 /// Puts the decryption on a copy that has a key.
 pub(super) fn decrypted(copy: Arc<dyn BlockDevice>, key: Option<&WrappedKey>) -> Arc<dyn BlockDevice> {
     let Some(key) = key else { return copy };
-    Arc::new(LayeredDevice::new(
-        copy,
-        Arc::new(Encryption::new(data_key(origin(key))).expect("OpenSSL has XTS")),
-    ))
+    Arc::new(LayeredDevice::new(copy, Arc::new(Encryption::new(data_key(origin(key))))))
 }
 
 /// Names a key whose rotation or destruction has not ended.

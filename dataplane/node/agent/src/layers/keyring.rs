@@ -60,7 +60,7 @@ impl LayerBuilder for Keyring {
             return Build::Unused;
         };
         if let Some(key) = self.keys.borrow().get(&check) {
-            return layer(key.clone()).map_or_else(Build::Failed, Build::Ready);
+            return Build::Ready(layer(key.clone()));
         }
         if planted!("key-not-awaited") {
             return Build::Unused;
@@ -69,7 +69,7 @@ impl LayerBuilder for Keyring {
         self.waiting.borrow_mut().push((check, waiter));
         Build::Waiting {
             cause: "its data key; `kubectl basalt keys list` says why".to_owned(),
-            layer: Box::pin(async { layer(key.await.map_err(|_| "the daemon is shutting down")?) }),
+            layer: Box::pin(async { Ok(layer(key.await.map_err(|_| "the daemon is shutting down")?)) }),
         }
     }
 
@@ -82,9 +82,6 @@ impl LayerBuilder for Keyring {
     }
 }
 
-fn layer(key: DataKey) -> Result<Arc<dyn AnyLayer>, String> {
-    match Encryption::new(key) {
-        Ok(layer) => Ok(Arc::new(layer)),
-        Err(error) => Err(format!("OpenSSL does not offer AES-256-XTS: {error}")),
-    }
+fn layer(key: DataKey) -> Arc<dyn AnyLayer> {
+    Arc::new(Encryption::new(key))
 }
