@@ -69,7 +69,7 @@ enum Subject {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Volumes of a real cluster of optimised programs, beside the bare disk, SPDK and Ceph;
+    /// Volumes of a real cluster of optimised programs, beside the bare disk, SPDK, Vitastor and Ceph;
     /// `volume --kubernetes 1000` measures the creation of many volumes by kubectl, `volume --busy 64` many
     /// busy ones, `volume --checksums` checksums, and `volume --pgbench` PostgreSQL
     #[command(disable_help_flag = true)]
@@ -78,7 +78,7 @@ enum Subject {
         #[arg(long, value_name = "COUNT", conflicts_with = "arguments")]
         #[arg(value_parser = clap::value_parser!(u32).range(1..=2000))]
         kubernetes: Option<u32>,
-        /// As `basalt-bench volume --help` says: --folder, --spdk-target, --pairs, --seconds, --only, --json
+        /// As `basalt-bench volume --help` says: --folder, --vitastor, --pairs, --seconds, --only, --json
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },

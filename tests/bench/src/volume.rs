@@ -1,7 +1,8 @@
-//! Thin volumes of a real cluster, beside the bare disk, SPDK and Ceph. All targets share one core, and the
-//! host has another.
+//! Thin volumes of a real cluster, beside the bare disk, SPDK, Vitastor and Ceph. All targets share one core,
+//! and the host has another.
 
 mod busy;
+mod cases;
 mod ceph;
 mod chart;
 mod checksums;
@@ -9,10 +10,12 @@ pub(crate) mod cluster;
 mod contender;
 mod fio;
 pub(crate) mod network;
+mod peer;
 mod pgbench;
-mod snapshot;
 mod spdk_volumes;
+mod vitastor;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -25,13 +28,10 @@ use crate::bars::Bar;
 use crate::ratio::Ratio;
 use crate::subject::Figures;
 use crate::table::{medians, pairs};
+use cases::{Case, State};
 use cluster::{Cluster, Setup};
 use contender::{Contender, Kind};
 
-/// Size of the volume that is read and overwritten.
-const WRITTEN_BYTES: u64 = 128 << 20;
-/// Size of the blank volume that each run of first writes fills.
-const BLANK_BYTES: u64 = 16 << 20;
 /// Length of the sparse files that are the disks.
 const DISK_BYTES: u64 = 64 << 30;
 
@@ -41,13 +41,15 @@ const COMPARISONS: &[(Kind, Kind)] = &[
     (Kind::Basalt, Kind::Disk),
     (Kind::Basalt, Kind::Spdk),
     (Kind::Basalt, Kind::SpdkApart),
+    (Kind::Basalt, Kind::VitastorUnsynced),
+    (Kind::Attached, Kind::Vitastor),
     (Kind::Attached, Kind::SynchronousDisk),
     (Kind::Attached, Kind::Ceph),
 ];
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Folder for the disks' files, with 6 GiB free; repeat it for more. A tmpfs is a device without noise
+    /// Folder for the disks' files, with 40 GiB free; repeat it for more. A tmpfs is a device without noise
     #[arg(long, value_name = "DIR", default_values = ["/var/tmp", "/dev/shm"])]
     folder: Vec<PathBuf>,
     /// SPDK's spdk_tgt or nvmf_tgt; without it SPDK is left out
@@ -65,23 +67,26 @@ pub(crate) struct Options {
     /// 0.75. Needs no other program
     #[arg(long, conflicts_with_all = ["busy", "spdk_target"])]
     checksums: bool,
-    /// Measure overwrites just after a snapshot instead, in the first folder: attached, three replicas, with
-    /// checksums
-    #[arg(long, conflicts_with_all = ["busy", "checksums", "spdk_target"])]
-    snapshot: bool,
     /// Measure PostgreSQL instead, on a volume and directly in the first folder, with this scale factor.
     /// Needs root and Debian's postgresql; runs take whole seconds
     #[arg(long, value_name = "SCALE", num_args = 0..=1, default_missing_value = "20")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
-    #[arg(conflicts_with_all = ["busy", "checksums", "snapshot", "spdk_target"])]
+    #[arg(conflicts_with_all = ["busy", "checksums", "spdk_target"])]
     pgbench: Option<u32>,
     /// Compare three replicas with Ceph RBD too. Needs root, and Debian's ceph-mon and ceph-osd
-    #[arg(long, conflicts_with_all = ["busy", "checksums", "snapshot", "pgbench"])]
+    #[arg(long, conflicts_with_all = ["busy", "checksums", "pgbench"])]
     ceph: bool,
+    /// Compare three replicas with Vitastor too, from a tree that is built in its folder `build`. Needs root,
+    /// and Debian's etcd-server, etcd-client and nodejs
+    #[arg(long, value_name = "TREE", conflicts_with_all = ["busy", "checksums", "pgbench"])]
+    vitastor: Option<PathBuf>,
     /// Write an SVG chart of the attached volumes in the first folder
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["busy", "checksums", "snapshot", "pgbench"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["busy", "checksums", "pgbench"])]
     chart: Option<PathBuf>,
 }
+
+/// Figures of each round, by contender.
+type Runs = BTreeMap<Kind, Vec<Figures>>;
 
 /// Results of one load.
 #[derive(Serialize)]
@@ -112,9 +117,6 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
     if options.checksums {
         return checksums::run(folders[0].path(), arguments, duration);
     }
-    if options.snapshot {
-        return snapshot::run(folders[0].path(), arguments.pairs, arguments.json);
-    }
     if let Some(count) = options.busy {
         return busy::run(folders[0].path(), count, duration * arguments.pairs, arguments.json);
     }
@@ -124,6 +126,7 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
     if options.ceph {
         ceph::check()?;
     }
+    options.vitastor.as_deref().map(vitastor::check).transpose()?;
     if let Some(path) = &options.chart {
         // Fails before the measurement, and keeps an earlier chart until there is a new one.
         let opened = std::fs::File::options().create(true).append(true).open(path);
@@ -132,22 +135,26 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
     let mut tables = Vec::new();
     for (parent, folder) in options.folder.iter().zip(&folders) {
         for (replicas, prefix) in [(1, "one replica"), (3, "three replicas")] {
-            let loads = loads(duration).into_iter().map(|(name, load)| (format!("{prefix}: {name}"), load));
-            let loads: Vec<_> = loads.filter(|(name, _)| name.contains(&arguments.only)).collect();
-            if loads.is_empty() {
+            let name = |case: &Case| format!("{prefix}: {}", case.name);
+            let is_wanted = |case: &Case| name(case).contains(&arguments.only);
+            let cases = Vec::from_iter(cases::all(duration).into_iter().filter(is_wanted));
+            if cases.is_empty() {
                 continue;
             }
             eprintln!("preparing volumes with {prefix} in {}", parent.display());
-            let blanks = (0..arguments.pairs).map(|_| BLANK_BYTES);
-            let sizes: Vec<_> = std::iter::once(WRITTEN_BYTES).chain(blanks).collect();
+            let sizes = cases::sizes(&cases, arguments.pairs);
             let contenders = contenders(options, folder.path(), replicas, &sizes)?;
-            for (name, load) in loads {
-                let rows = measure(&contenders, replicas, &load, arguments.pairs)?;
-                let table = Table { folder: Some(parent.clone()), name, rows };
+            let (mut blank, mut steady) = (1, Vec::new());
+            for case in &cases {
+                let runs = measure(&contenders, case, arguments.pairs, &mut blank)?;
+                let same = steady.iter().find(|(load, _)| *load == case.load).map(|(_, runs)| runs);
+                let rows = runs.keys().map(|kind| row(*kind, replicas, case, &runs, same)).collect();
+                let table = Table { folder: Some(parent.clone()), name: name(case), rows };
                 if !arguments.json {
                     print(&table);
                 }
                 tables.push(table);
+                steady.extend((case.state == State::Steady).then(|| (case.load.clone(), runs)));
             }
         }
     }
@@ -159,18 +166,6 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
         std::fs::write(path, chart::draw(&tables, arguments.pairs))?;
     }
     Ok(())
-}
-
-/// Loads, of 4 KiB commands unless they name a size.
-fn loads(duration: Duration) -> [(&'static str, Load); 5] {
-    let random = |read_percent| Load::new(1, Work::Random { read_percent, duration });
-    [
-        ("read, depth 32", random(100)),
-        ("overwrite, depth 32", random(0)),
-        ("overwrite, depth 1", Load { depth: 1, ..random(0) }),
-        ("first write, depth 32", Load::new(1, Work::Fill)),
-        ("128 KiB write, depth 16", Load { bytes: 128 << 10, depth: 16, ..random(0) }),
-    ]
 }
 
 /// Starts all contenders with volumes of these sizes, and fills the first volume of each.
@@ -187,64 +182,60 @@ fn contenders(options: &Options, folder: &Path, replicas: u8, sizes: &[u64]) -> 
             all.push(Contender::spdk(Kind::SpdkApart, &setup)?);
         }
     }
+    if let Some(tree) = options.vitastor.as_ref().filter(|_| replicas > 1) {
+        for kind in [Kind::VitastorUnsynced, Kind::Vitastor] {
+            all.push(Contender::vitastor(kind, tree, folder, sizes)?);
+        }
+    }
     if options.ceph && replicas > 1 {
         all.push(Contender::ceph(folder, sizes)?);
     }
     for kind in [Kind::Disk, Kind::SynchronousDisk] {
         all.push(Contender::disk(kind, folder, sizes)?);
     }
-    for contender in &all {
-        contender.run(0, &Load { bytes: 128 << 10, depth: 16, ..Load::new(1, Work::Fill) })?;
-    }
+    all.iter().try_for_each(cases::fill)?;
     Ok(all)
 }
 
-/// Runs a load on the contenders in turn, forwards and backwards.
-fn measure(contenders: &[Contender], replicas: u8, load: &Load, rounds: u32) -> Result<Vec<Row>> {
-    let mut runs: Vec<_> = contenders.iter().map(|contender| (contender, Vec::new())).collect();
+/// Runs a case on the contenders in turn, forwards and backwards. `blank` is the first unused volume.
+fn measure(contenders: &[Contender], case: &Case, rounds: u32, blank: &mut usize) -> Result<Runs> {
+    let takes_part = |contender: &&Contender| case.state != State::Shared || !contender.is_spdk();
+    let (mut order, mut runs) = (Vec::from_iter(contenders.iter().filter(takes_part)), Runs::new());
     for round in 1..=rounds {
-        let volume = if load.work == Work::Fill { round as usize } else { 0 };
-        for (contender, figures) in &mut runs {
-            figures.push(warmed_up(load, round, |load| contender.run(volume, load))?);
+        for contender in &order {
+            runs.entry(contender.kind).or_default().push(case.run(contender, round, *blank)?);
         }
-        runs.reverse();
+        *blank += usize::from(matches!(case.state, State::Blank(_)));
+        order.reverse();
     }
-    runs.sort_by_key(|(contender, _)| contender.kind);
-    let row = |(contender, ours): &(&Contender, Vec<Figures>)| {
-        let others = runs.iter().filter(|(other, _)| COMPARISONS.contains(&(contender.kind, other.kind)));
-        let bars = others
-            .clone()
-            .flat_map(|(other, theirs)| bars((contender.kind, other.kind), replicas, load, ours, theirs));
-        let ratios = others.filter_map(|(other, theirs)| {
-            Some((other.kind.name(), Ratio::of(&pairs(ours, theirs, |run| run.per_second))?))
-        });
-        Row {
-            name: contender.kind.name(),
-            figures: medians(ours),
-            ratios: ratios.collect(),
-            bars: bars.collect(),
-        }
-    };
-    Ok(runs.iter().map(row).collect())
+    Ok(runs)
 }
 
-/// Runs a random load after a warm-up of a quarter of its time: dirty marks are cleared and regions close
-/// while the others have their turns. Each run has new offsets, or their checksums would be in memory.
-fn warmed_up(load: &Load, round: u32, run: impl Fn(&Load) -> Result<Figures>) -> Result<Figures> {
-    let seed = 2 * u64::from(round);
-    if let Work::Random { read_percent, duration } = load.work {
-        let work = Work::Random { read_percent, duration: duration / 4 };
-        run(&Load { work, seed: seed + 1, ..load.clone() })?;
+/// Sums up the runs of one contender. `steady` has those of the same load in the steady state.
+fn row(kind: Kind, replicas: u8, case: &Case, runs: &Runs, steady: Option<&Runs>) -> Row {
+    let ours = &runs[&kind];
+    let to = |theirs: &[Figures]| Ratio::of(&pairs(ours, theirs, |run| run.per_second));
+    let (mut ratios, mut all_bars) = (Vec::new(), Vec::new());
+    for (other, theirs) in runs.iter().filter(|(other, _)| COMPARISONS.contains(&(kind, **other))) {
+        ratios.extend(to(theirs).map(|ratio| (other.name(), ratio)));
+        all_bars.extend(bars((kind, *other), replicas, case, ours, theirs));
     }
-    run(&Load { seed, ..load.clone() })
+    if let Some(ratio) = steady.and_then(|steady| to(&steady[&kind])) {
+        ratios.push(("the steady state", ratio));
+        let least = case.bar.filter(|_| kind == Kind::Attached && replicas > 1);
+        all_bars.extend(least.map(|least| Bar::at_least("IOPS to the steady state", ratio, least)));
+    }
+    Row { name: kind.name(), figures: medians(ours), ratios, bars: all_bars }
 }
 
 /// Returns the bars of one comparison.
-fn bars(kinds: (Kind, Kind), replicas: u8, load: &Load, ours: &[Figures], theirs: &[Figures]) -> Vec<Bar> {
+fn bars(kinds: (Kind, Kind), replicas: u8, case: &Case, ours: &[Figures], theirs: &[Figures]) -> Vec<Bar> {
     let bar = |name, least, of| Some(Bar::at_least(name, Ratio::of(&pairs(ours, theirs, of))?, least));
+    let load = &case.load;
     let (is_small, is_deep) = (load.bytes == 4096, load.depth > 1);
     let (name, least) = match kinds {
-        _ if load.work == Work::Fill => return Vec::new(),
+        _ if case.state != State::Steady => return Vec::new(),
+        (_, Kind::Vitastor | Kind::VitastorUnsynced) => ("IOPS to Vitastor", case.bar.unwrap_or(1.0)),
         (Kind::Attached, Kind::Ceph) => ("IOPS to Ceph", if is_small { 10.0 } else { 3.0 }),
         (Kind::Basalt, Kind::Spdk) if is_small && (replicas == 1 || reads(load)) => ("IOPS to SPDK", 1.0),
         (Kind::Basalt, Kind::Spdk) if is_small => ("IOPS to SPDK", if is_deep { 0.9 } else { 0.6 }),

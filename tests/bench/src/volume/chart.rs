@@ -3,8 +3,9 @@
 use super::Table;
 use super::contender::Kind;
 
-const SERIES: [(Kind, &str, &str); 3] = [
+const SERIES: [(Kind, &str, &str); 4] = [
     (Kind::Attached, "Basalt", "#0969da"),
+    (Kind::Vitastor, "Vitastor", "#1a7f37"),
     (Kind::Ceph, "Ceph RBD", "#bc4c00"),
     (Kind::SynchronousDisk, "the bare disk, one copy", "#8c959f"),
 ];

@@ -14,8 +14,9 @@ use basalt_nvmf_transport::Nqn;
 use basalt_reactor::{DiskOptions, Polling};
 use uuid::Uuid;
 
+use super::cases::{self, warmed_up};
 use super::contender::sparse_file;
-use super::{Row, Table, loads, print, reads, warmed_up};
+use super::{Row, Table, print, reads};
 use crate::Arguments;
 use crate::bars::Bar;
 use crate::pool::rig::{GIB, MIB, Rig};
@@ -40,7 +41,8 @@ const QUARTER: usize = 2;
 pub(super) fn run(folder: &Path, arguments: &Arguments, duration: Duration) -> Result<()> {
     let (rig, mut tables) = (Rig::new()?, Vec::new());
     for (medium, folder) in [("disk", Some(folder)), ("RAM", None)] {
-        let [read, overwrite, ..] = loads(duration).map(|(name, load)| (format!("{medium}: {name}"), load));
+        let [read, overwrite, ..] =
+            cases::all(duration).map(|case| (format!("{medium}: {}", case.name), case.load));
         let mut loads = vec![read, overwrite];
         loads.retain(|(name, _)| name.contains(&arguments.only));
         if loads.is_empty() {
