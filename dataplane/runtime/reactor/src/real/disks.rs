@@ -11,6 +11,7 @@ use super::epoll::EventFd;
 use super::group_sync::GroupSync;
 use super::open::{self, Fua};
 use super::operation::{DiskProperties, Operation, Step};
+use super::sync_batch::SyncBatch;
 use super::threads::ThreadEngine;
 use crate::driver::{
     DiskCompletion, DiskError, DiskId, DiskInfo, DiskKind, DiskLock, DiskLockHandle, DiskOperation,
@@ -50,8 +51,7 @@ struct Slot {
     closing: bool,
     /// True if the disk's completions are polled for.
     polled: bool,
-    /// Head of the list of writes that have ended in this poll and need a sync.
-    unsynced: Option<usize>,
+    unsynced: SyncBatch,
 }
 
 /// An open disk.
@@ -206,6 +206,7 @@ impl Disks {
             && !open.syncs.has_lost()
         {
             operation.kind = Some(Kind::Write { durable: false });
+            operation.batch = Some(slot.unsynced.enter());
         }
         self.start(key);
         Ok(())
@@ -320,7 +321,7 @@ impl Disks {
             }
         }
         for index in 0..self.slots.len() {
-            if let Some(key) = self.slots[index].unsynced.take() {
+            if let Some(key) = self.slots[index].unsynced.take_due() {
                 self.start(key);
             }
         }
@@ -337,14 +338,18 @@ impl Disks {
             return None;
         }
         let open = slot.open.as_ref()?;
-        let result = match operation.advance(result, open.properties) {
+        let step = operation.advance(result, open.properties);
+        if let Some(batch) = operation.batch.take_if(|_| !matches!(step, Step::Again)) {
+            slot.unsynced.leave(batch);
+        }
+        let result = match step {
             Step::Again => {
                 self.start(key);
                 return None;
             }
             Step::Done if operation.lacks_sync() => {
                 (operation.kind, operation.polled) = (None, false);
-                operation.shares_sync_with = slot.unsynced.replace(key);
+                operation.shares_sync_with = slot.unsynced.push(key);
                 return None;
             }
             Step::Done => Ok(()),
@@ -384,6 +389,12 @@ pub(super) fn error_of(errno: i32) -> DiskError {
 impl Drop for Disks {
     /// Waits for what is under way: the kernel writes into the buffers until then.
     fn drop(&mut self) {
+        for slot in &mut self.slots {
+            // The kernel is done with these.
+            let first = std::mem::take(&mut slot.unsynced).into_list();
+            self.free_operations
+                .extend(std::iter::successors(first, |key| self.operations[*key].shares_sync_with));
+        }
         while self.has_operations() {
             let mut finished = std::mem::take(&mut self.finished);
             let waited = if self.by_threads > 0 {

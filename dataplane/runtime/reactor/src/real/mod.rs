@@ -12,6 +12,7 @@ mod operation;
 mod socket_engine;
 mod socket_ring;
 mod sockets;
+mod sync_batch;
 mod tcp;
 mod threads;
 mod uring;

@@ -46,6 +46,8 @@ pub(super) struct Operation {
     pub(super) parts: Vec<libc::iovec>,
     /// Next write in the list of those that wait for the same sync.
     pub(super) shares_sync_with: Option<usize>,
+    /// Batch of a write that will need a sync, while the write is under way.
+    pub(super) batch: Option<u64>,
     /// Bytes moved.
     pub(super) done: u64,
 }
