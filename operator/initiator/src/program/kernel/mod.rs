@@ -15,8 +15,9 @@ use std::{fmt, fs, io};
 use basalt_initiator::Method;
 use serde::{Deserialize, Serialize};
 
-/// Requests of a device in flight, each with a buffer; further ones wait in the kernel.
-pub(crate) const DEPTH: u16 = 32;
+/// Requests of a device in flight, each with a buffer; further ones wait in the kernel. A loop device has
+/// as many (`LOOP_DEFAULT_HW_Q_DEPTH` in drivers/block/loop.c).
+pub(crate) const DEPTH: u16 = 128;
 /// Size of a buffer: the largest transfer of Basalt's target.
 pub(crate) const TRANSFER_BYTES_MAX: u32 = 128 << 10;
 /// Smallest discard: the largest block size of a volume.
