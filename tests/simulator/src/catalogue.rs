@@ -78,8 +78,10 @@ pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
     ("lvol-compaction-frees-early", FOUND_BY_MOVES),
     ("lvol-compaction-under-writers", FOUND_BY_MOVES),
     ("lvol-compaction-without-grace", FOUND_BY_MOVES),
+    ("lvol-confirmation-cached", FOUND_BY_INTENTS),
     ("lvol-deferred-over-bad-unit", FOUND_BY_CHECKSUMS),
     ("lvol-discard-not-journalled", FOUND_BY_CRASHES),
+    ("lvol-dropped-intent-trusted", FOUND_BY_INTENTS),
     ("lvol-endless-frees-awaited", FOUND_BY_CHUNKS),
     ("lvol-epoch-not-committed", FOUND_BY_CRASHES),
     ("lvol-extent-freed-before-commit", FOUND_BY_CRASHES),
@@ -89,6 +91,11 @@ pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
     ("lvol-group-overtakes-cached-group", FOUND_BY_SYNCS),
     ("lvol-hot-region-without-peers", FOUND_BY_CHECKSUMS),
     ("lvol-inherited-taken-for-zero", FOUND_BY_CHUNKS),
+    ("lvol-intent-believed", FOUND_BY_INTENTS),
+    ("lvol-intent-in-closed-region", FOUND_BY_INTENTS),
+    ("lvol-intent-not-cancelled", FOUND_BY_INTENTS),
+    ("lvol-intent-outlives-journal", FOUND_BY_INTENTS),
+    ("lvol-intent-overwritten", FOUND_BY_INTENTS),
     ("lvol-loose-group-believed", "no seed has met it; the tests of dataplane/block/lvol find it"),
     (
         "lvol-old-copy-believed",
@@ -120,6 +127,7 @@ pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
 
 const FOUND_BY_MOVES: &str = "seeds move too few chunks; the tests of dataplane/block/lvol find it";
 const FOUND_BY_CHUNKS: &str = "seeds meet it too seldom; the tests of chunks in dataplane/block/lvol find it";
+const FOUND_BY_INTENTS: &str = "no seed aims at it; the tests of intents in dataplane/block/lvol find it";
 const FOUND_BY_PAIRS: &str = "no seed aims at it; the tests of pairs in dataplane/replication find it";
 const FOUND_BY_SYNCS: &str = "no seed aims at it; the tests of syncs in dataplane/block/lvol find it";
 const FOUND_BY_CHECKSUMS: &str = "its disks are too small; the tests of dataplane/block/lvol find it";

@@ -131,11 +131,7 @@ fn transformed(
 ) -> Payload {
     // The channel's queue bounds this memory.
     let mut target = buffers.take_or_allocate(source.len());
-    let contiguous = match source {
-        Payload::Buffer(buffer) => Some(&buffer[..]),
-        Payload::Lent(view) => view.still(),
-        Payload::None | Payload::Scattered(_) => None,
-    };
+    let contiguous = source.still();
     let length = source.len() / parts;
     for (offset, part) in (0..).step_by(length).zip(target.chunks_mut(length)) {
         match contiguous {

@@ -9,6 +9,7 @@
 pub(crate) mod cache;
 pub(crate) mod channel;
 pub(crate) mod checker;
+pub(crate) mod doubts;
 pub(crate) mod repairs;
 
 use std::collections::BTreeSet;
@@ -145,11 +146,7 @@ impl Checksums {
     }
 
     pub(crate) fn has_poison(&self, payload: &Payload) -> bool {
-        let contiguous = match payload {
-            Payload::Buffer(buffer) => Some(&buffer[..]),
-            Payload::Lent(view) => view.still(),
-            Payload::None | Payload::Scattered(_) => None,
-        };
+        let contiguous = payload.still();
         if let Some(bytes) = contiguous {
             return self.poisoned(bytes) > 0;
         }

@@ -32,7 +32,7 @@ pub use basalt_ids::PoolLayout as DiskLayout;
 pub use chunks::{CHUNKS, Chunk, Chunks};
 pub use geometry::{DiskGeometry, Role};
 pub use journal::{
-    GROUP_BYTES_MAX, Group, GroupId, GroupValidity, JournalRecord, copies_of_group, decode_group,
+    GROUP_BYTES_MAX, Group, GroupId, GroupValidity, HashedData, JournalRecord, copies_of_group, decode_group,
     encode_group, group_bytes_max, intact_copies, later_groups,
 };
 pub(crate) use lists::LIST_BYTES_MAX;

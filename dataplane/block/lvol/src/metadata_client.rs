@@ -12,7 +12,7 @@ use crate::checksums::cache::Pinned;
 use crate::id::VolumeId;
 use crate::layout::checksum_log::LoggedWrite;
 use crate::layout::checksums::Entry;
-use crate::layout::{Chunk, ChunkAddress};
+use crate::layout::{Chunk, ChunkAddress, HashedData};
 
 /// Calls that may wait for the owner, besides one for each caller. A further caller waits until there is
 /// room.
@@ -28,6 +28,9 @@ pub(crate) enum MetadataRequest {
     LoadMapped { extent: u64 },
     /// Grants the right to write chunks of an extent, and allocates space for them where they need it.
     GrantWrite { extent: u64, wanted: Wanted },
+    /// Has the change of a grant written to the journal beside its data, which is being written with FUA. The
+    /// data is exactly the units that the grant's chunks lack.
+    Intend { grant: u64, data: HashedData },
     /// Ends a grant. If the data was written, the extent map points to it. The answer comes when that
     /// survives the end of the process, or a power failure if `durable`.
     EndWrite { grant: u64, data: GrantedData, durable: bool },
@@ -131,6 +134,8 @@ pub(crate) struct WriteGrant {
     pub(crate) chunks: Vec<GrantedChunk>,
     /// True if the journal was idle, so that the write has no flush to share.
     pub(crate) is_alone: bool,
+    /// True if the pool takes an intent for it.
+    pub(crate) may_intend: bool,
 }
 
 /// Change of one chunk by a write.

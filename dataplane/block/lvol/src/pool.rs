@@ -9,12 +9,12 @@
 //! | `create`, `grow`, `import`, `isolation`, `import_count` | how a pool comes into service |
 //! | `suspension`, `removal` | how it goes on without a member disk |
 //! | `succession` | how another disk becomes its lead |
-//! | `load`, `journal_replay`, `conversion` | how its stored state is read |
+//! | `load`, `journal_replay`, `intent_replay`, `conversion` | how its stored state is read |
 //! | `volumes`, `deletion`, `snapshots`, `full_copy`, `trash` | operations on volumes |
 //! | `replicas`, `record_pages`, `changes` | state of replicas, and plans of rebuilds |
 //! | `metadata_server`, `grants`, `write_plan`, `space_waiters` | requests of channels |
 //! | `client` | use of a pool from another reactor |
-//! | `journal`, `checkpoint` | how changes become durable |
+//! | `journal`, `intents`, `checkpoint` | how changes become durable |
 //! | `quiesce`, `reclaim` | when space may be reused |
 //! | `reservations`, `metadata_room`, `expendable`, `disk_choice` | who may take which space |
 //! | `compaction` | how the space of deleted snapshots comes back |
@@ -43,6 +43,8 @@ mod import;
 mod import_count;
 mod inspect;
 mod integrity;
+mod intent_replay;
+mod intents;
 mod isolation;
 mod journal;
 mod journal_replay;

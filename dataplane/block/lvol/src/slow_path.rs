@@ -22,11 +22,12 @@ use basalt_bdev::provider::DeviceState;
 use basalt_bdev::{AsyncChannel, BlockCount, Completion, IoError, Lba, Operation, Request};
 use basalt_dma::{Buffer, Payload};
 use basalt_reactor::Handle;
-use futures::future::join_all;
+use futures::future::{OptionFuture, join, join_all};
 
 use crate::checksums::channel::CheckedChannel;
 use crate::checksums::checker::Checker;
 use crate::grace_period::InFlight;
+use crate::layout::HashedData;
 use crate::lazy_channels::LazyChannels;
 use crate::metadata_client::{GrantedChunk, MetadataRequest, MetadataResponse};
 use crate::split_payload::SplitPayload;
@@ -37,6 +38,21 @@ pub use verifier::{Census, Verifier};
 
 /// Interval at which a request polls for the end of a batch of compaction.
 const COMPACTION_POLL: Duration = Duration::from_millis(1);
+
+/// Way in which a write reaches its disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Durability {
+    Cached,
+    Forced,
+    /// With FUA, and beside the intent of this grant.
+    WithIntent(u64),
+}
+
+impl From<bool> for Durability {
+    fn from(fua: bool) -> Self {
+        if fua { Self::Forced } else { Self::Cached }
+    }
+}
 
 /// State that the tasks of one channel share.
 pub(crate) struct SlowPath {
@@ -126,13 +142,15 @@ impl SlowPath {
             self.disarm(&blocks);
         }
         match request.operation {
-            Operation::Flush => Completion { tag, result: self.flush().await, payload: request.payload },
+            Operation::Flush => {
+                Completion { tag, result: Box::pin(self.flush()).await, payload: request.payload }
+            }
             Operation::Unmap => {
-                let result = self.clear(blocks, Clearing::Unmap).await;
+                let result = Box::pin(self.clear(blocks, Clearing::Unmap)).await;
                 Completion { tag, result, payload: request.payload }
             }
             Operation::WriteZeroes { fua, .. } => {
-                let result = self.clear(blocks, Clearing::Zeroes { fua }).await;
+                let result = Box::pin(self.clear(blocks, Clearing::Zeroes { fua })).await;
                 Completion { tag, result, payload: request.payload }
             }
             Operation::Read => {
@@ -146,10 +164,10 @@ impl SlowPath {
                 Completion { tag, result, payload: payload.join() }
             }
             Operation::Compare => {
-                let result = self.compare(blocks, &request.payload).await;
+                let result = Box::pin(self.compare(blocks, &request.payload)).await;
                 Completion { tag, result, payload: request.payload }
             }
-            Operation::CompareAndWrite { .. } => self.compare_and_write(request).await,
+            Operation::CompareAndWrite { .. } => Box::pin(self.compare_and_write(request)).await,
         }
     }
 
@@ -242,7 +260,7 @@ impl SlowPath {
             at += blocks;
         }
         let written = payload.side_by_side(&runs, async |&(disk, lba, blocks), payload| {
-            self.write_to_disk(&[], (disk, lba, blocks), payload, fua).await
+            self.write_to_disk(&[], (disk, lba, blocks), payload, fua.into()).await
         });
         written.await.map(|()| at)
     }
@@ -253,15 +271,22 @@ impl SlowPath {
         granted: &[GrantedChunk],
         (disk, lba, blocks): (usize, Lba, u64),
         payload: &mut SplitPayload,
-        fua: bool,
+        durability: Durability,
     ) -> Result<(), IoError> {
         let channel = self.disk(disk)?;
         let part = payload.take(self.bytes(blocks));
-        let operation = Operation::Write { fua };
+        let intent = match (durability, part.still()) {
+            (Durability::WithIntent(grant), Some(content)) => {
+                Some(MetadataRequest::Intend { grant, data: HashedData::of(self.bytes(lba.0), content) })
+            }
+            _ => None,
+        };
+        let operation = Operation::Write { fua: durability != Durability::Cached };
         let request = Request { tag: 0, operation, lba, blocks: BlockCount(blocks), payload: part };
         let completion = match !granted.is_empty() && self.volume.logs_writes() {
             true => Box::pin(self.checker.run_granted(disk, granted, request)).await,
-            false => channel.run(request).await,
+            // The end of the grant finds out what has become of the intent.
+            false => join(channel.run(request), OptionFuture::from(intent.map(|it| self.call(it)))).await.0,
         };
         payload.put_done(completion.payload);
         completion.result

@@ -11,6 +11,7 @@ use basalt_clock::{mark, planted};
 use basalt_reactor::sync::AtomicU64;
 
 use crate::checksums::Switch;
+use crate::checksums::doubts::Doubts;
 use crate::checksums::repairs::Repairs;
 use crate::extent_cache::{CachedExtent, ExtentCache};
 use crate::id::VolumeId;
@@ -58,6 +59,7 @@ pub(crate) struct VolumeShared {
     /// True unless other replicas vouch for its data.
     is_logged: Arc<AtomicBool>,
     pub(crate) repairs: Repairs,
+    pub(crate) doubts: Doubts,
     /// Counters of [`crate::Findings`].
     pub(crate) found: AtomicU64,
     pub(crate) adopted: AtomicU64,
@@ -95,6 +97,7 @@ impl VolumeShared {
             checksums: Arc::clone(checksums),
             is_logged: Arc::clone(is_logged),
             repairs: Repairs::default(),
+            doubts: Doubts::default(),
             found: AtomicU64::new(0),
             adopted: AtomicU64::new(0),
             extent_shift: shift(pool.extent_bytes),

@@ -34,6 +34,16 @@ impl Payload {
         }
     }
 
+    /// The bytes, if they lie in one piece that nobody else can change.
+    #[must_use]
+    pub fn still(&self) -> Option<&[u8]> {
+        match self {
+            Self::Buffer(buffer) => Some(buffer),
+            Self::Lent(view) => view.still(),
+            Self::None | Self::Scattered(_) => None,
+        }
+    }
+
     /// True if there is no byte.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -6,7 +6,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::lists::LIST_BYTES_MAX;
 use super::page::at;
-use super::{Chunks, DamageReason, checksum, round_up};
+use super::{Chunks, DamageReason, EXTENT_BYTES_MAX, UNIT_BYTES, checksum, round_up};
 use crate::id::{PoolId, VolumeId};
 
 /// Most bytes of records in one group. Further records go into the next one.
@@ -15,8 +15,10 @@ pub const GROUP_BYTES_MAX: usize = 64 << 10;
 const MAGIC: [u8; 8] = *b"BSLTJRNL";
 const HEADER_BYTES: usize = 80;
 const CHECKSUM_OFFSET: usize = HEADER_BYTES - 8;
-/// Longest record: volume, extent, slot and the longest list.
-const RECORD_BYTES_MAX: usize = 24 + 8 + LIST_BYTES_MAX;
+/// Longest record: volume, extent, slot, the longest list and the hashed data of an intent.
+const RECORD_BYTES_MAX: usize = 24 + 8 + LIST_BYTES_MAX + size_of::<RawHashedData>();
+/// Bit in the extent of a record that is an intent.
+const INTENT: u64 = 1 << 63;
 
 /// Byte map in docs/internals/disk-format.md, "Journal".
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -38,6 +40,33 @@ struct RawHeader {
 const _: () = assert!(size_of::<RawHeader>() == HEADER_BYTES);
 const _: () = assert!(std::mem::offset_of!(RawHeader, checksum) == CHECKSUM_OFFSET);
 
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct RawHashedData {
+    offset: U64,
+    bytes: U64,
+    hash: U64,
+}
+
+/// Data on the lead that an intent names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HashedData {
+    /// Offset on the disk in bytes.
+    pub offset: u64,
+    /// Length: whole units, and at most an extent.
+    pub bytes: u64,
+    /// XXH3 of 64 bits. A CRC would not do: all versions of a block that ends in its own CRC have the same.
+    pub hash: u64,
+}
+
+impl HashedData {
+    /// Describes the content at an offset.
+    #[must_use]
+    pub fn of(offset: u64, content: &[u8]) -> Self {
+        Self { offset, bytes: content.len() as u64, hash: twox_hash::XxHash3_64::oneshot(content) }
+    }
+}
+
 /// State of one extent of a volume after a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JournalRecord {
@@ -47,6 +76,8 @@ pub struct JournalRecord {
     pub extent: u64,
     /// New chunks of the extent.
     pub chunks: Chunks,
+    /// Data of the change, if the record was written beside it. Such a record holds only if that data is there.
+    pub intent: Option<HashedData>,
 }
 
 /// Position of a group in the journal.
@@ -89,8 +120,12 @@ pub struct Group {
 impl JournalRecord {
     fn encode_into(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.volume.to_bytes());
-        out.extend_from_slice(&self.extent.to_le_bytes());
+        out.extend_from_slice(&(self.extent | self.intent.map_or(0, |_| INTENT)).to_le_bytes());
         self.chunks.encode_into(out);
+        if let Some(HashedData { offset, bytes, hash }) = self.intent {
+            let raw = RawHashedData { offset: offset.into(), bytes: bytes.into(), hash: hash.into() };
+            out.extend_from_slice(raw.as_bytes());
+        }
     }
 
     fn decode(bytes: &[u8]) -> Result<(Self, usize), DamageReason> {
@@ -98,7 +133,19 @@ impl JournalRecord {
         let volume: [u8; 16] = at(bytes, 0).ok_or(short)?;
         let extent = at::<U64>(bytes, 16).ok_or(short)?.get();
         let (chunks, length) = Chunks::decode(&bytes[24..])?;
-        Ok((Self { volume: VolumeId::from_bytes(volume), extent, chunks }, 24 + length))
+        let record =
+            Self { volume: VolumeId::from_bytes(volume), extent: extent & !INTENT, chunks, intent: None };
+        if extent & INTENT == 0 {
+            return Ok((record, 24 + length));
+        }
+        let raw: RawHashedData = at(bytes, 24 + length).ok_or(short)?;
+        let data = HashedData { offset: raw.offset.get(), bytes: raw.bytes.get(), hash: raw.hash.get() };
+        if !(1..=EXTENT_BYTES_MAX).contains(&data.bytes)
+            || !(data.offset | data.bytes).is_multiple_of(UNIT_BYTES)
+        {
+            return Err(DamageReason::Field("data of an intent"));
+        }
+        Ok((Self { intent: Some(data), ..record }, 24 + length + size_of::<RawHashedData>()))
     }
 }
 
@@ -128,7 +175,7 @@ pub fn encode_group(
     records: &[JournalRecord],
     block_bytes: usize,
 ) -> (Vec<u8>, usize) {
-    let mut body = Vec::new();
+    let mut body = Vec::with_capacity(GROUP_BYTES_MAX.min(records.len() * RECORD_BYTES_MAX));
     let mut taken = 0_u32;
     for record in records {
         if body.len() + RECORD_BYTES_MAX > GROUP_BYTES_MAX {
@@ -277,7 +324,8 @@ mod tests {
                     chunks.set(2, None);
                     chunks.set(3, ExtentAddress::new(2, extent));
                 }
-                JournalRecord { volume: VolumeId::from_bytes([6; 16]), extent, chunks }
+                let intent = (extent % 3 == 1).then(|| HashedData::of(extent << 20, &[7; 8192]));
+                JournalRecord { volume: VolumeId::from_bytes([6; 16]), extent, chunks, intent }
             })
             .collect()
     }

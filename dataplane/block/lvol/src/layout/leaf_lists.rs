@@ -28,7 +28,12 @@ impl LeafLists {
         let (rank, bit) = (self.rank(index), 1 << (index % WORD_BITS));
         match (self.has(index), list.is_empty()) {
             (false, true) => {}
-            (true, false) => self.lists[rank] = list.into(),
+            (true, false) => {
+                match Arc::get_mut(&mut self.lists[rank]).filter(|old| old.len() == list.len()) {
+                    Some(old) => old.copy_from_slice(list),
+                    None => self.lists[rank] = list.into(),
+                }
+            }
             (false, false) => {
                 if self.lists.len() == self.lists.capacity() {
                     self.reserve(GROWTH);

@@ -3,6 +3,7 @@
 //! A slot suffices for chunks that lie in one extent of a disk. Otherwise it names the kind of list that
 //! follows: a source list where that can describe them, else a chunk list.
 
+use arrayvec::ArrayVec;
 use zerocopy::little_endian::{U16, U64};
 
 use super::address::{ADDRESS_BITS, CHUNK_ADDRESS_BITS};
@@ -20,6 +21,16 @@ const ADDRESS_BYTES: usize = 6;
 /// Size of the longest list in bytes.
 pub(crate) const LIST_BYTES_MAX: usize = 16 + CHUNKS * 2 * (ADDRESS_BYTES + 2);
 
+/// Encoded list. A source list has at most 176 bytes, and so fits too.
+#[derive(Default)]
+pub(super) struct List(pub(super) ArrayVec<u8, LIST_BYTES_MAX>);
+
+impl List {
+    fn put(&mut self, bytes: &[u8]) {
+        self.0.try_extend_from_slice(bytes).expect("no list is longer");
+    }
+}
+
 /// Returns whether a list follows a slot.
 pub(super) fn has_list(slot: u64) -> bool {
     slot >= SLOT_SOURCE_LIST
@@ -35,12 +46,11 @@ pub(super) fn check_slot(slot: u64) -> Result<(), DamageReason> {
 
 impl Chunks {
     /// Returns the slot, and the list that follows it.
-    pub(super) fn encode(&self) -> (u64, Vec<u8>) {
-        match self.to_slot() {
-            Some(slot) => (slot, Vec::new()),
-            None if self.needs_chunk_list() => (SLOT_CHUNK_LIST, self.chunk_list()),
-            None => (SLOT_SOURCE_LIST, self.source_list()),
+    pub(super) fn encode(&self) -> (u64, List) {
+        if self.needs_chunk_list() {
+            return (SLOT_CHUNK_LIST, self.chunk_list());
         }
+        self.to_slot().map_or_else(|| (SLOT_SOURCE_LIST, self.source_list()), |slot| (slot, List::default()))
     }
 
     /// Decodes a checked slot and the list at the start of `bytes`, and returns the list's length as well.
@@ -56,7 +66,7 @@ impl Chunks {
     pub(super) fn encode_into(&self, out: &mut Vec<u8>) {
         let (slot, list) = self.encode();
         out.extend_from_slice(&slot.to_le_bytes());
-        out.extend_from_slice(&list);
+        out.extend_from_slice(&list.0);
     }
 
     /// Decodes the output of [`Self::encode_into`] and returns its length as well.
@@ -68,7 +78,7 @@ impl Chunks {
 
     /// Bytes that the chunks take in a leaf beside their slot.
     pub(crate) fn bytes_beside_slot(&self) -> usize {
-        self.encode().1.len()
+        self.encode().1.0.len()
     }
 
     fn holed(&self) -> u16 {
@@ -76,8 +86,8 @@ impl Chunks {
     }
 
     /// For each chunk 4 bits that pick a source, the sources, then the holes of the chunks that have some.
-    fn source_list(&self) -> Vec<u8> {
-        let (mut sources, mut choice) = (Vec::new(), 0);
+    fn source_list(&self) -> List {
+        let (mut sources, mut choice) = (ArrayVec::<u64, CHUNKS>::new(), 0);
         for chunk in 0..CHUNKS {
             let address = self.extent_of(chunk).map_or(0, |extent| extent.to_bits() | VALID);
             let source = sources.iter().position(|source| *source == address).unwrap_or_else(|| {
@@ -87,10 +97,10 @@ impl Chunks {
             choice |= (source as u64) << (4 * chunk);
         }
         let counts = sources.len() as u64 | u64::from(self.holed()) << HOLED_SHIFT;
-        let mut out: Vec<u8> =
-            [choice, counts].into_iter().chain(sources).flat_map(u64::to_le_bytes).collect();
-        out.extend(ones(self.holed()).flat_map(|chunk| self.0[chunk].holes().to_le_bytes()));
-        out.resize(out.len().next_multiple_of(8), 0);
+        let mut out = List::default();
+        [choice, counts].iter().chain(&sources).for_each(|word| out.put(&word.to_le_bytes()));
+        ones(self.holed()).for_each(|chunk| out.put(&self.0[chunk].holes().to_le_bytes()));
+        out.put(&[0; 8][..out.0.len().next_multiple_of(8) - out.0.len()]);
         out
     }
 
@@ -128,7 +138,7 @@ impl Chunks {
 
     /// The home extent, five masks of chunks, then the fields that each chunk needs. A source or base at the
     /// chunk's own position in the home extent needs no address.
-    fn chunk_list(&self) -> Vec<u8> {
+    fn chunk_list(&self) -> List {
         let in_position = |chunk: usize, address: Option<ChunkAddress>| {
             address.filter(|address| address.position() == chunk).map(ChunkAddress::extent)
         };
@@ -140,10 +150,10 @@ impl Chunks {
         };
         let (sources_away, bases_away) = (away(Chunk::source), away(Chunk::base));
         let inheriting = mask_of(|chunk| self.0[chunk].base().is_some());
-        let mut out = Vec::with_capacity(LIST_BYTES_MAX);
-        out.extend_from_slice(&home.to_bits().to_le_bytes()[..ADDRESS_BYTES]);
+        let mut out = List::default();
+        out.put(&home.to_bits().to_le_bytes()[..ADDRESS_BYTES]);
         for mask in [self.mapped_mask(), sources_away, self.holed(), inheriting, bases_away] {
-            out.extend_from_slice(&mask.to_le_bytes());
+            out.put(&mask.to_le_bytes());
         }
         for (index, chunk) in self.0.iter().enumerate() {
             let parts = [
@@ -152,10 +162,10 @@ impl Chunks {
             ];
             for (address, away, units) in parts {
                 if let Some(address) = address.filter(|_| away & 1 << index != 0) {
-                    out.extend_from_slice(&address.to_bits().to_le_bytes()[..ADDRESS_BYTES]);
+                    out.put(&address.to_bits().to_le_bytes()[..ADDRESS_BYTES]);
                 }
                 if units != 0 {
-                    out.extend_from_slice(&units.to_le_bytes());
+                    out.put(&units.to_le_bytes());
                 }
             }
         }
@@ -172,18 +182,9 @@ impl Chunks {
         }
         let mut chunks = Self::UNMAPPED;
         for index in ones(mapped) {
-            let mut part = |away: u16, with_units: u16| {
-                let address = match away & 1 << index {
-                    0 => home.chunk(index),
-                    _ => ChunkAddress::from_bits(fields.address(CHUNK_ADDRESS_BITS)?),
-                };
-                match with_units & 1 << index {
-                    0 => Ok((address, 0)),
-                    _ => fields.units().map(|units| (address, units)),
-                }
-            };
-            let (source, holes) = part(sources_away, holed)?;
-            let (base, inherited) = part(bases_away, inheriting)?;
+            let (own, has) = (home.chunk(index), |mask: u16| mask & 1 << index != 0);
+            let (source, holes) = fields.part(own, has(sources_away), has(holed))?;
+            let (base, inherited) = fields.part(own, has(bases_away), has(inheriting))?;
             if holes & inherited != 0 || holes | inherited == u16::MAX || (inherited != 0 && base == source) {
                 return Err(DamageReason::Field("units of a chunk"));
             }
@@ -211,6 +212,18 @@ impl Fields<'_> {
         let (field, rest) = self.0.split_first_chunk().ok_or(DamageReason::Field("truncated chunk list"))?;
         self.0 = rest;
         Ok(*field)
+    }
+
+    /// Reads a source or a base with its units. Inlined, because each first write decodes several lists.
+    #[inline(always)]
+    fn part(
+        &mut self,
+        own: ChunkAddress,
+        is_away: bool,
+        has_units: bool,
+    ) -> Result<(ChunkAddress, u16), DamageReason> {
+        let address = if is_away { ChunkAddress::from_bits(self.address(CHUNK_ADDRESS_BITS)?) } else { own };
+        Ok((address, if has_units { self.units()? } else { 0 }))
     }
 
     fn mask(&mut self) -> Result<u16, DamageReason> {

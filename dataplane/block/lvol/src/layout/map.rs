@@ -49,7 +49,7 @@ impl Leaf {
     pub fn set(&mut self, index: usize, chunks: &Chunks) {
         let (slot, list) = chunks.encode();
         self.slots[index] = slot;
-        self.lists.set(index, &list);
+        self.lists.set(index, &list.0);
     }
 
     /// Returns whether some extent lies in several extents of disks, or has holes.

@@ -26,10 +26,12 @@ const RO_COMPAT_CHECKSUMS: u64 = 1 << 3;
 const INCOMPAT_CHUNKS: u64 = 1 << 4;
 /// Ro-compat feature: the pool logs checksums.
 const RO_COMPAT_CHECKSUM_LOG: u64 = 1 << 5;
+/// Incompat feature: the journal may hold intents.
+const INCOMPAT_INTENTS: u64 = 1 << 6;
 /// Feature bits that this code knows, by word.
 const KNOWN_RO_COMPAT: u64 =
     RO_COMPAT_REPLICAS | FEATURE_CACHE | RO_COMPAT_CHECKSUMS | RO_COMPAT_CHECKSUM_LOG;
-const KNOWN_INCOMPAT: u64 = INCOMPAT_KEYS | FEATURE_CACHE | INCOMPAT_CHUNKS;
+const KNOWN_INCOMPAT: u64 = INCOMPAT_KEYS | FEATURE_CACHE | INCOMPAT_CHUNKS | INCOMPAT_INTENTS;
 
 /// Byte map in docs/internals/disk-format.md, "Superblock".
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -106,6 +108,8 @@ pub struct Superblock {
     pub allocates_by_chunk: bool,
     /// Lead of a pool that logs checksums. A program without the log would leave it stale.
     pub logs_checksums: bool,
+    /// Lead of a pool whose journal may hold intents. A program without them would serve older data.
+    pub allows_intents: bool,
     /// The disk has an unknown ro-compat feature: the pool may be read and not changed.
     pub read_only: bool,
     /// Cache of the pool, on its lead. [`Superblock::encode`] leaves it out.
@@ -219,6 +223,7 @@ impl Superblock {
             has_keys: raw.incompat.get() & INCOMPAT_KEYS != 0,
             allocates_by_chunk: raw.incompat.get() & INCOMPAT_CHUNKS != 0,
             logs_checksums: raw.ro_compat.get() & RO_COMPAT_CHECKSUM_LOG != 0,
+            allows_intents: raw.incompat.get() & INCOMPAT_INTENTS != 0,
             read_only: raw.ro_compat.get() & !KNOWN_RO_COMPAT != 0,
             cache: ((raw.ro_compat.get() | raw.incompat.get()) & FEATURE_CACHE != 0).then_some(CacheLabel {
                 id: raw.cache_id,
@@ -263,7 +268,8 @@ impl Superblock {
             ),
             incompat: U64::new(
                 if self.has_keys { INCOMPAT_KEYS } else { 0 }
-                    | if self.allocates_by_chunk { INCOMPAT_CHUNKS } else { 0 },
+                    | if self.allocates_by_chunk { INCOMPAT_CHUNKS } else { 0 }
+                    | if self.allows_intents { INCOMPAT_INTENTS } else { 0 },
             ),
             cluster: self.cluster.to_bytes(),
             pool: self.pool.to_bytes(),
@@ -356,6 +362,7 @@ mod tests {
             has_checksums: false,
             allocates_by_chunk: false,
             logs_checksums: false,
+            allows_intents: false,
             cache: None,
             read_only: false,
         }

@@ -242,6 +242,8 @@ impl Inner {
                 has_replicas,
                 has_keys,
                 has_checksums,
+                // The log shows that no earlier release will have to write the pool again.
+                allows_intents: has_replicas && last.logs_checksums,
                 ..last.clone()
             },
             root,

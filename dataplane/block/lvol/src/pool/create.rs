@@ -210,6 +210,7 @@ pub(super) fn superblock_of(
         has_checksums: false,
         allocates_by_chunk: role == Role::Lead,
         logs_checksums: false,
+        allows_intents: false,
         cache: None,
         read_only: false,
     }

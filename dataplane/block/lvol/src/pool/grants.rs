@@ -9,10 +9,11 @@ use std::sync::atomic::Ordering;
 use basalt_bdev::IoError;
 use basalt_clock::{mark, planted};
 
+use super::intents::units_of;
 use super::metadata_room::MetadataRoom;
 use super::metadata_server::reply;
 use super::space_waiters::Shortage;
-use super::state::{OpenGrant, Space};
+use super::state::{OpenGrant, Reach, Space};
 use super::suspension::indexes;
 use super::write_plan::{SEQUENTIAL_CHUNKS, WritePlan, with_zeroes_ahead};
 use super::{Inner, State, Volume, VolumeData};
@@ -26,6 +27,8 @@ use crate::metadata_client::{
 pub(super) enum Decision {
     /// Waits until the extent is unlocked and the volume not frozen.
     WaitForExtent(MetadataCall),
+    /// Waits until the intent is confirmed that has hashed some of the data to be overwritten.
+    WaitForConfirmation(MetadataCall),
     WaitForSpace(MetadataCall, Shortage),
     Reply(MetadataCall, Result<MetadataResponse, IoError>),
     /// An extent map has changed: replies when the change is committed, and durable if the flag is set.
@@ -51,6 +54,7 @@ impl Inner {
                     None => reply(call, Err(IoError::DeviceGone)),
                 }
             }
+            Decision::WaitForConfirmation(call) => self.retry_when_confirmed(call),
             Decision::WaitForSpace(call, shortage) => self.wait_for_space(call, shortage),
             Decision::Reply(call, response) => reply(call, response),
             Decision::ReplyWhenCommitted(call, durable) => {
@@ -102,6 +106,12 @@ impl Inner {
         if data.frozen > 0 || state.grants.is_locked(data.record.family, call.volume, extent) {
             return Decision::WaitForExtent(call);
         }
+        if let MetadataRequest::GrantWrite { wanted, .. } = call.request
+            && state.intents.protect((call.volume, extent), &units_of(wanted))
+            && !planted!("lvol-intent-overwritten")
+        {
+            return Decision::WaitForConfirmation(call);
+        }
         let leaf_pages = data.map.leaf_of(extent).map_or(1, |leaf| leaf.pages_max(LIST_BYTES_MAX));
         let (pages, is_thick) = (leaf_pages + usize::from(data.map.levels()), data.record.flags.thick);
         if self.metadata_room(&state, pages) != MetadataRoom::Ample {
@@ -134,16 +144,26 @@ impl Inner {
         durable: bool,
     ) {
         let is_written = data != GrantedData::Unwritten;
-        let (open, ok) = {
+        let (open, ok, intent) = {
             let mut state = self.state.borrow_mut();
-            let Some(open) = state.grants.close(grant) else {
+            let Some(mut open) = state.grants.close(grant) else {
                 return reply(call, Err(IoError::Aborted));
             };
             if data == GrantedData::Cached {
                 state.journal.require_flush();
             }
             let ok = is_written && !self.is_overtaken(&state, &open);
-            state.end_grant(&open, ok);
+            let mut intent = state.intents.reach(grant, state.journal.position().first);
+            if intent == Reach::Uncertain && planted!("lvol-intent-outlives-journal") {
+                intent = Reach::Journal;
+            }
+            if !ok && intent != Reach::Nowhere {
+                self.cancel_intent(&mut state, &mut open);
+            }
+            if !ok || intent != Reach::Journal {
+                state.intents.forget(grant);
+            }
+            state.end_grant(&open, ok, intent == Reach::Journal);
             if ok {
                 self.note_moved_suspects(&open.chunks);
             }
@@ -151,12 +171,14 @@ impl Inner {
             if ok && data == GrantedData::Cached && self.records.borrow().len() > 1 {
                 state.note_unflushed(&open);
             }
-            (open, ok)
+            (open, ok, intent)
         };
         self.defer_frees();
         match ok {
+            true if intent == Reach::Journal => self.reply_by_intent(call, grant, &open),
             true => self.reply_when_committed(call, durable),
             false if is_written => reply(call, Err(IoError::Medium)),
+            false if intent != Reach::Nowhere => self.reply_when_committed(call, true),
             false => reply(call, Ok(MetadataResponse::Done)),
         }
         self.retry_waiting(open.volume);
@@ -211,6 +233,9 @@ impl State {
             _ if !self.admits(data, unreserved) => return Err(Shortage::Chunks),
             _ => {}
         }
+        let may_intend = self.checkpoints.superblock().allows_intents
+            && !data.coverage.is_logged.load(Ordering::SeqCst)
+            && !data.is_rolled_back();
         let stripe = self.stripe_for(call.volume, extent);
         let follows = |space: &Space| {
             let before = extent.checked_sub(1).zip(self.volumes.get(&call.volume).and_then(Volume::data));
@@ -228,7 +253,7 @@ impl State {
         if plan.moves_writable() {
             self.update_cache(call.volume, extent);
         }
-        Ok((WriteGrant { id, chunks, is_alone: self.journal.is_idle() }, plan.moves_writable()))
+        Ok((WriteGrant { id, chunks, is_alone: self.journal.is_idle(), may_intend }, plan.moves_writable()))
     }
 
     /// Returns the volume, extent and chunks of a call for a grant.
@@ -266,7 +291,8 @@ impl State {
         }
     }
 
-    fn end_grant(&mut self, open: &OpenGrant, ok: bool) {
+    /// With `has_intent`, the change needs no commit to be durable, so no flush waits for one.
+    fn end_grant(&mut self, open: &OpenGrant, ok: bool, has_intent: bool) {
         match self.volumes.get(&open.volume).and_then(Volume::data).filter(|_| ok) {
             Some(data) => {
                 let (before, _) = data.map.get(open.extent);
@@ -282,7 +308,10 @@ impl State {
                     };
                 }
                 if after != before {
-                    self.change_map(open.volume, open.extent, after);
+                    self.record_change(open.volume, open.extent, after);
+                    if !has_intent {
+                        self.show_pending(open.volume, open.extent);
+                    }
                     self.journal.hold(open.volume, open.extent);
                 }
             }
@@ -293,6 +322,19 @@ impl State {
 
     /// Replaces the chunks of an extent, and adds the record for the next journal group.
     pub(super) fn change_map(&mut self, volume: VolumeId, extent: u64, chunks: Chunks) {
+        self.record_change(volume, extent, chunks);
+        self.show_pending(volume, extent);
+    }
+
+    /// Tells a volume's channels that the last change is of this extent, and not durable yet.
+    fn show_pending(&self, volume: VolumeId, extent: u64) {
+        if let Some(device) = self.volumes.get(&volume).and_then(|volume| volume.data()?.device.as_ref()) {
+            device.shared().pool.extent_changes.note(volume, extent, self.journal.last());
+            device.shared().last_change.store(self.journal.last(), Ordering::Release);
+        }
+    }
+
+    fn record_change(&mut self, volume: VolumeId, extent: u64, chunks: Chunks) {
         // Only one volume of a family can be thick. A change of its clone may leave it a chunk.
         let Some(family) = self.volumes.get(&volume).and_then(Volume::data).map(|data| data.record.family)
         else {
@@ -313,13 +355,9 @@ impl State {
         }
         data.set(extent, &chunks, &mut self.space);
         data.touch();
-        self.journal.append(JournalRecord { volume, extent, chunks });
+        self.journal.append(JournalRecord { volume, extent, chunks, intent: None });
         if self.members.note_left(volume, before.disks() & !data.map.disks(), self.journal.last()) {
             self.journal.require_flush();
-        }
-        if let Some(device) = &data.device {
-            device.shared().pool.extent_changes.note(volume, extent, self.journal.last());
-            device.shared().last_change.store(self.journal.last(), Ordering::Release);
         }
         self.reservations.adjust(thick, owed, self.owed_in(thick, [extent]));
     }

@@ -119,6 +119,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
     let state = State {
         volumes: BTreeMap::new(),
         journal: Journal::new(position, !replay.records.is_empty()),
+        intents: Default::default(),
         checkpoints: Checkpoints::new(superblock.clone()),
         grants: Default::default(),
         space: Space::new(allocator_of(top.root.layout, &loader.records, &present)),
@@ -166,6 +167,7 @@ fn assemble(image: MetadataImage, handle: &Handle) -> Pool {
         growing: Cell::new(false),
     });
     inner.adopt_volumes(volumes, top.pages, &causes, read_only.is_some());
+    inner.state.borrow_mut().adopt_intents(&replay.intents, inner.shared.chunk_units());
     inner.exposed.replace(Exposed::of(&inner.state.borrow()));
     inner.mark_all_trashed();
     inner.hold_replaced(&replaced);

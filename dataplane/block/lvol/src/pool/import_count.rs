@@ -44,6 +44,7 @@ pub(super) fn as_member(lead: &Superblock, index: usize) -> Superblock {
         has_checksums: false,
         allocates_by_chunk: false,
         logs_checksums: false,
+        allows_intents: false,
         ..lead.clone()
     }
 }

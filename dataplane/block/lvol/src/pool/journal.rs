@@ -24,6 +24,8 @@
 //!   still matches or a flushed group follows it. Otherwise it is dropped, which loses no write that a host
 //!   has flushed.
 //!
+//! A replica's durable write need not wait for its data before its record is written: [`super::intents`].
+//!
 //! Each group is stored twice, with a checksum and a sequence number, so that a replay
 //! ([`super::journal_replay`]) can tell damage from the end of the journal.
 //!
@@ -147,6 +149,7 @@ impl Inner {
     pub(super) fn note_durable(&self, change: u64) {
         let mut state = self.state.borrow_mut();
         state.journal.note_durable(change);
+        state.intents.note_durable(change);
         state.space.note_durable(change);
         self.shared.durable_change.fetch_max(change, Ordering::AcqRel);
     }
@@ -158,14 +161,18 @@ impl Inner {
         reason
     }
 
-    /// Writes all pending records in as many groups as they need, and at least one.
-    async fn write_group(&self, until: Until) -> Result<Attempt, ReadOnlyReason> {
-        let (records, last_change) = {
-            let state = self.state.borrow();
-            (state.journal.pending(), state.journal.last())
+    /// Writes all pending records and intents in as many groups as they need, and at least one.
+    async fn write_group(self: &Rc<Self>, until: Until) -> Result<Attempt, ReadOnlyReason> {
+        let (records, last_change, durable) = {
+            let mut state = self.state.borrow_mut();
+            let for_intents = state.intents.need_durable_group() && !planted!("lvol-confirmation-cached");
+            let mut records = state.journal.pending();
+            state.take_intents(&mut records);
+            (records, state.journal.last(), until == Until::Durable || !self.shared.volatile || for_intents)
         };
-        let durable = until == Until::Durable || !self.shared.volatile;
-        match self.write_records(&records, durable).await {
+        let written = self.write_records(&records, durable).await;
+        self.finish_intents(matches!(written, Ok(Attempt::Done)));
+        match written {
             Ok(Attempt::Done) => {
                 self.state.borrow_mut().note_written(last_change);
                 if durable {

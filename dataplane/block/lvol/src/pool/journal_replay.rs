@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use basalt_bdev::{DeviceInfo, IoError};
 use basalt_clock::{mark, planted};
 
+use super::intent_replay::{CheckedIntents, check_intents};
 use crate::disk::DiskIo;
 use crate::error::{DiskFault, FaultCause};
 use crate::id::VolumeId;
@@ -20,8 +21,9 @@ use crate::pool_shared::cache_lifetime_of;
 
 /// Result of a replay.
 pub(super) struct Replay {
-    /// Records of the groups to apply, in order.
+    /// Records to apply, in order. The intents whose data is there come last.
     pub(super) records: Vec<JournalRecord>,
+    pub(super) intents: CheckedIntents,
     /// Number of the first records that a power failure cannot take back.
     pub(super) durable_records: usize,
     /// Sequence number for the next group: higher than that of any group that was found.
@@ -85,13 +87,16 @@ pub(super) async fn read_journals(
         count = if planted!("lvol-loose-group-believed") { groups.len() } else { count };
     }
     let single_copy_groups = copies.iter().take(count).filter(|intact| **intact < 2).count();
-    let durable_records = groups[..flushed].iter().map(|group| group.records.len()).sum();
-    let mut records: Vec<_> = groups.into_iter().take(count).flat_map(|group| group.records).collect();
+    let of = |count| groups[..count].iter().flat_map(|group: &Group| &group.records);
+    let intents = check_intents(lead, of(count)).await?;
+    let changes = |count| of(count).filter(|record| record.intent.is_none());
+    let durable_records = changes(flushed).count();
+    let mut records: Vec<_> = changes(count).chain(&intents.applied).copied().collect();
     if planted!("lvol-journal-replayed-halfway") {
         records.truncate(records.len().min(2));
     }
     let (next, used) = (last_seen.map_or(0, |seen| seen + 1), last_seen >= Some(root.first_group));
-    Ok(Replay { records, durable_records, next, damaged, single_copy_groups, used, undecided })
+    Ok(Replay { records, intents, durable_records, next, damaged, single_copy_groups, used, undecided })
 }
 
 /// Finds the groups in the checkpoint's own journal, then those in the other journal, which were written

@@ -106,6 +106,7 @@ impl MetadataImage {
         if !planted!("lvol-journal-not-replayed") {
             image.apply_journal();
         }
+        image.isolate_unreadable();
         image.check_references();
         Ok(image)
     }
@@ -125,6 +126,18 @@ impl MetadataImage {
             data.set(record.extent, &record.chunks, &mut NotCounted);
             data.touch();
             data.disks = data.map.disks();
+        }
+    }
+
+    /// Isolates the volumes with an intent whose data cannot be read. The pool is read-only then, so that a
+    /// later import still finds the intent.
+    fn isolate_unreadable(&mut self) {
+        let unreadable = &self.replay.intents.unreadable;
+        for volume in self.volumes.iter_mut().filter(|volume| unreadable.contains(&volume.directory.volume)) {
+            self.loader.unreadable.set(true);
+            if let Ok(data) = std::mem::replace(&mut volume.loaded, Err(DamageReason::Unreadable)) {
+                data.map.release(&mut NotCounted);
+            }
         }
     }
 

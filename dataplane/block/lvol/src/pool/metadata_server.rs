@@ -49,6 +49,10 @@ impl Inner {
             MetadataRequest::GrantWrite { .. } | MetadataRequest::Discard { .. } => {
                 self.handle_write_or_discard(call);
             }
+            MetadataRequest::Intend { grant, data } => {
+                self.intend(grant, data);
+                reply(call, Ok(MetadataResponse::Done));
+            }
             MetadataRequest::EndWrite { grant, data, durable } => self.end_grant(call, grant, data, durable),
             MetadataRequest::Commit { durable } => self.reply_when_committed(call, durable),
             MetadataRequest::Table(ref request) => self.handle_table_call(request.clone(), call),

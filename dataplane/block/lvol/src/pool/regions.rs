@@ -34,10 +34,11 @@ use crate::checksums::cache::{Page, Pinned, WAYS};
 use crate::checksums::{disk_of, length};
 use crate::error::{DiskFault, FaultCause};
 use crate::layout::checksums::{
-    Entries, Entry, PAGE_ENTRIES, REGION_PAGES, REGION_UNITS, closed_mark, decode_entries, encode_entries,
-    log_of_mark, open_mark,
+    Entries, Entry, PAGE_ENTRIES, PAGE_UNITS, REGION_PAGES, REGION_UNITS, closed_mark, decode_entries,
+    encode_entries, log_of_mark, open_mark,
 };
 use crate::layout::{DiskRecord, PAGE_BYTES};
+use crate::ranges::aligned_parts;
 
 /// Interval of the polls for idle regions. A region closes after one to two of them without a write.
 const IDLE_POLL: Duration = Duration::from_secs(10);
@@ -179,6 +180,21 @@ impl Inner {
             drop(lock);
             self.handle.sleep(POLL_MAX).await;
         }
+    }
+
+    /// Admits a write whose units a crash would leave untrusted, whatever their stored entries say: their
+    /// regions are open, and none is bad. False if that is not known without a disk.
+    pub(super) fn admit_write(&self, units: Range<u64>) -> bool {
+        aligned_parts(units, PAGE_UNITS).all(|mut part| {
+            let number = part.start / PAGE_UNITS;
+            let region = self.regions.get(number / REGION_PAGES);
+            region.writes.update(|writes| writes + 1);
+            region.mark.get() == Mark::Open
+                && match self.shared.checksums.cache.find(number) {
+                    Some(page) => part.all(|unit| !page.entry(unit).is_bad()),
+                    None => region.is_sound(number),
+                }
+        })
     }
 
     /// Stores a pinned page durably.

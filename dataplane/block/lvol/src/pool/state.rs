@@ -2,6 +2,7 @@
 
 mod checkpoints;
 mod grants;
+mod intents;
 mod journal;
 mod members;
 mod reservations;
@@ -12,6 +13,7 @@ use std::rc::Rc;
 
 pub(super) use checkpoints::Checkpoints;
 pub(super) use grants::{Grants, OpenGrant};
+pub(super) use intents::{Intents, Reach};
 pub(super) use journal::{Journal, Position, Until};
 pub(super) use members::{Leaving, Members, Unflushed};
 pub(super) use reservations::Reservations;
@@ -30,6 +32,7 @@ use crate::page_allocator::PageAllocator;
 pub(super) struct State {
     pub(super) volumes: BTreeMap<VolumeId, Volume>,
     pub(super) journal: Journal,
+    pub(super) intents: Intents,
     pub(super) checkpoints: Checkpoints,
     pub(super) grants: Grants,
     pub(super) space: Space,

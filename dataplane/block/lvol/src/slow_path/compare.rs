@@ -90,7 +90,7 @@ impl SlowPath {
         let unit = self.volume.unit_blocks();
         for units in runs_of_ones(granted.missing() & self.volume.pool.all_units()) {
             let fill = self.fill_of(granted, units.start * unit..units.end * unit, 0..0).await?;
-            self.write_fill(granted, fill, false).await?;
+            self.write_fill(granted, fill, false.into()).await?;
         }
         Ok(())
     }

@@ -191,7 +191,7 @@ impl SlowPath {
         let Some(operation) = how.on(disk_can, promised) else { return Ok(true) };
         if let Operation::Write { fua } = operation {
             let mut zeroes = SplitPayload::of(self.zeroes(count)?.into());
-            self.write_to_disk(&[], (disk, lba, count), &mut zeroes, fua).await?;
+            self.write_to_disk(&[], (disk, lba, count), &mut zeroes, fua.into()).await?;
             return Ok(true);
         }
         let request = Request { tag: 0, operation, lba, blocks: BlockCount(count), payload: Payload::None };

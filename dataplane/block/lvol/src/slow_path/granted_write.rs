@@ -12,7 +12,7 @@ use basalt_clock::{mark, planted};
 use basalt_dma::Buffer;
 use basalt_replica_wire::PageCheck;
 
-use super::SlowPath;
+use super::{Durability, SlowPath};
 use crate::checksums::length;
 use crate::layout::checksums::Entry;
 use crate::layout::{ChunkAddress, PAGE_BYTES, ones};
@@ -76,20 +76,38 @@ impl SlowPath {
     ) -> Result<(), IoError> {
         if planted!("lvol-mapping-before-data") {
             self.end_grant(grant.id, Ok(GrantedData::Cached), fua).await?;
-            return self.write_chunks(&grant.chunks, blocks, payload, fua).await;
+            return self.write_chunks(&grant.chunks, blocks, payload, fua.into()).await;
         }
-        if kind == WriteKind::Repair && self.repair_shared(&grant.chunks, &blocks, payload).await {
+        if kind == WriteKind::Repair && Box::pin(self.repair_shared(&grant.chunks, &blocks, payload)).await {
             return self.end_grant(grant.id, Ok(GrantedData::Unwritten), false).await;
         }
         // FUA saves the flush before the group. Writes that meet in the journal share that flush instead,
         // which is cheaper on a disk without FUA and does not keep the extent locked.
         let changes_map = grant.chunks.iter().any(|granted| granted.before != granted.after);
-        let forces = fua && (grant.is_alone || !changes_map);
+        let intends = (fua || !self.volume.pool.volatile)
+            && kind != WriteKind::Repair
+            && grant.may_intend
+            && self.is_one_new_run(&grant.chunks, &blocks);
+        let forces = intends || (fua && (grant.is_alone || !changes_map));
         let data =
             if forces || !self.volume.pool.volatile { GrantedData::Durable } else { GrantedData::Cached };
         let forces = forces && !planted!("lvol-cached-data-taken-for-durable");
-        let result = self.write_chunks(&grant.chunks, blocks, payload, forces).await;
+        let durability = if intends { Durability::WithIntent(grant.id) } else { forces.into() };
+        let result = self.write_chunks(&grant.chunks, blocks, payload, durability).await;
         self.end_grant(grant.id, result.map(|()| data), fua).await
+    }
+
+    /// True if a grant takes one write to the lead, which overwrites no unit that the volume has.
+    fn is_one_new_run(&self, chunks: &[GrantedChunk], blocks: &Range<u64>) -> bool {
+        let start = chunks[0].destination();
+        let fits = |(nth, granted): (usize, &GrantedChunk)| {
+            let (part, first) =
+                (self.part_of(granted, blocks), self.chunk_range(granted.chunk, blocks.start).start);
+            self.volume.units_of(part.start - first..part.end - first) & !granted.missing() == 0
+                && start.is_before(granted.destination(), nth)
+                && (chunks.len() == 1 || self.with_fill(granted, &part) == part)
+        };
+        start.disk() == 0 && chunks.iter().enumerate().all(fits)
     }
 
     /// Repairs bad units in place, for all that share them, if the write has the content that they should
@@ -174,7 +192,7 @@ impl SlowPath {
         chunks: &[GrantedChunk],
         blocks: Range<u64>,
         payload: &mut SplitPayload,
-        fua: bool,
+        durability: Durability,
     ) -> Result<(), IoError> {
         let mut at = blocks.start;
         let (mut rest, mut runs) = (chunks, Vec::new());
@@ -195,11 +213,16 @@ impl SlowPath {
         assert_eq!(at, blocks.end, "the grant covers the request");
         let written = payload.side_by_side(&runs, async |(first, part, needs_fill), payload| {
             if *needs_fill {
-                return self.write_filled(first, part, payload, fua).await;
+                return Box::pin(self.write_filled(first, part, payload, durability)).await;
             }
             let lba = self.volume.lba_of(first.destination(), part.start % self.volume.chunk_blocks());
-            self.write_to_disk(chunks, (first.destination().disk(), lba, part.end - part.start), payload, fua)
-                .await
+            self.write_to_disk(
+                chunks,
+                (first.destination().disk(), lba, part.end - part.start),
+                payload,
+                durability,
+            )
+            .await
         });
         written.await
     }
@@ -231,7 +254,7 @@ impl SlowPath {
         granted: &GrantedChunk,
         part: &Range<u64>,
         payload: &mut SplitPayload,
-        fua: bool,
+        durability: Durability,
     ) -> Result<(), IoError> {
         let start = self.chunk_range(granted.chunk, part.start).start;
         let [all, part] = [&self.with_fill(granted, part), part].map(|of| of.start - start..of.end - start);
@@ -240,7 +263,7 @@ impl SlowPath {
         let from = length(self.bytes(part.start - fill.blocks.start));
         written.copy_to(0, &mut fill.buffer[from..from + written.len()]);
         payload.put_done(written);
-        self.write_fill(granted, fill, fua).await
+        self.write_fill(granted, fill, durability).await
     }
 
     /// Returns the old content of some blocks of a chunk, as far as the destination lacks it: zeroes for
@@ -292,12 +315,17 @@ impl SlowPath {
         &self,
         granted: &GrantedChunk,
         fill: Fill,
-        fua: bool,
+        durability: Durability,
     ) -> Result<(), IoError> {
         let (to, Fill { blocks, buffer, entries }) = (granted.destination(), fill);
         let lba = self.volume.lba_of(to, blocks.start);
         let place = (to.disk(), lba, blocks.end - blocks.start);
-        self.write_to_disk(&[*granted], place, &mut SplitPayload::of(buffer.into()), fua).await?;
+        // No record may name the copies of suspects before their entries are set.
+        let durability = match durability {
+            Durability::WithIntent(_) if !entries.is_empty() => Durability::Forced,
+            other => other,
+        };
+        self.write_to_disk(&[*granted], place, &mut SplitPayload::of(buffer.into()), durability).await?;
         self.checker.set_entries(self.volume.pool.first_unit(to), &entries).await
     }
 

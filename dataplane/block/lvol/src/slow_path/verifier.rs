@@ -61,19 +61,22 @@ impl Verifier {
     /// Reads and checks pages. One that matches an untrusted checksum is trusted from then on.
     pub async fn verify(&self, range: Range<u64>) -> Result<Vec<PageCheck>, IoError> {
         let checks = vec![PageCheck::Verified(zeroes_crc()); self.pages(&range)?];
-        self.fold(Access::Read, range, checks, async |checker, checks, pages, units| {
+        let found = self.fold(Access::Read, range.clone(), checks, async |checker, checks, pages, units| {
             checks[pages].copy_from_slice(&checker.verify(units).await?);
             Ok(())
-        })
-        .await
+        });
+        let mut checks = found.await?;
+        self.0.volume.doubts.apply(range.start / UNIT_BYTES, &mut checks);
+        Ok(checks)
     }
 
     /// Same as [`Self::verify`], and hashes the data that it has read.
     pub async fn digest(&self, range: Range<u64>) -> Result<Digest, IoError> {
-        let (mut data, checks) = match self.salvage_with_checks(range.clone()).await {
-            Err(IoError::Medium) => self.salvage_page_by_page(range).await?,
+        let (mut data, mut checks) = match self.salvage_with_checks(range.clone()).await {
+            Err(IoError::Medium) => self.salvage_page_by_page(range.clone()).await?,
             found => found?,
         };
+        self.0.volume.doubts.apply(range.start / UNIT_BYTES, &mut checks);
         // Poison differs from pool to pool.
         let bad = data.chunks_mut(PAGE_BYTES).zip(&checks).filter(|(_, check)| check.content().is_none());
         bad.for_each(|(page, _)| page.fill(0));
@@ -110,6 +113,11 @@ impl Verifier {
     /// Trusts each unverified page whose content still has the given CRC, and returns their number.
     pub async fn adopt(&self, offset: u64, crcs: &[Option<u32>]) -> Result<u64, IoError> {
         let (range, crcs) = (offset..offset.saturating_add(crcs.len() as u64 * UNIT_BYTES), crcs.to_vec());
+        let pages = range.start / UNIT_BYTES..range.end / UNIT_BYTES;
+        self.0
+            .volume
+            .doubts
+            .end(pages.clone(), |page| crcs.get(length(page - pages.start)).is_some_and(Option::is_some));
         self.fold(Access::Change, range, 0, async move |checker, adopted, pages, mut units| {
             for run in crcs[pages].chunk_by(|one, next| one.is_some() == next.is_some()) {
                 if run[0].is_some() {

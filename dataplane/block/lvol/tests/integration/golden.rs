@@ -539,3 +539,28 @@ fn the_checksum_log_is_read() {
         assert_eq!(device.verifier(&handle).verify(0..3 * 4096).await, Ok(expected));
     });
 }
+
+#[test]
+fn a_pool_with_intents_is_still_read() {
+    let image = golden_with("v1-intents.pages", DISKS, async |handle, pool, disks| {
+        let device = pool.create_volume(thin(1, 4 * MIB)).await.unwrap();
+        crate::members::set_members(&pool, volume_id(1), &[1, 2], &[]).await.unwrap();
+        let bytes = Bytes::open(&handle, &*device);
+        bytes.write_durably(4096, &[1; PAGE]).await.unwrap();
+        let both = [1, 2].map(|extent| bytes.write_durably(extent * MIB + 4096, &[2; PAGE]));
+        futures::future::try_join_all(both).await.unwrap();
+        // The first write is confirmed, and the data of the last is not there.
+        let (disk, offset) = pool.locate_data(volume_id(1), 2 * MIB + 4096).unwrap();
+        Bytes::open(&handle, &*disks[disk]).write(offset, &[3; PAGE]).await.unwrap();
+    });
+    assert_eq!(image[16 + 40], 1 << 6 | 1 << 4, "the incompat bit keeps older programs away");
+    run(6, |handle| async move {
+        let disks = disks_of(&handle, &image, DISKS).await;
+        let pool = Pool::import(&handle, CLUSTER, named_all(&disks)).await.unwrap();
+        let Some(VolumeStatus::Ready(_, device)) = pool.volume(volume_id(1)) else { panic!("it is lost") };
+        for (extent, value) in [(0, 1), (1, 2), (2, 0)] {
+            let found = Bytes::open(&handle, &*device).read(extent * MIB + 4096, PAGE).await.unwrap();
+            assert_eq!(found, [value; PAGE], "extent {extent}");
+        }
+    });
+}

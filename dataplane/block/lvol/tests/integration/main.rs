@@ -18,6 +18,7 @@ mod features;
 mod file;
 mod full;
 mod golden;
+mod intents;
 mod leaving;
 mod members;
 mod model;

@@ -31,7 +31,7 @@ struct Rig {
 }
 
 /// Content of a disk that counts as blank, with old data where extents will be.
-fn used_disk() -> Vec<u8> {
+pub(crate) fn used_disk() -> Vec<u8> {
     [vec![0; 5 << 20], vec![0xaa; 10 << 20], vec![0; 1 << 20]].concat()
 }
 

@@ -186,6 +186,7 @@ impl Inner {
             has_checksums: false,
             allocates_by_chunk: false,
             logs_checksums: false,
+            allows_intents: false,
             cache: None,
             read_only: false,
         }

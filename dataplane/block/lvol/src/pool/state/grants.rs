@@ -37,6 +37,10 @@ impl Grants {
         self.last
     }
 
+    pub(crate) fn get(&self, id: u64) -> Option<&OpenGrant> {
+        self.open.get(&id)
+    }
+
     /// Ends a grant, and unlocks its extent. `None`: it is not open.
     pub(crate) fn close(&mut self, id: u64) -> Option<OpenGrant> {
         let grant = self.open.remove(&id)?;

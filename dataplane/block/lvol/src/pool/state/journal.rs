@@ -96,7 +96,8 @@ impl Journal {
         self.pending.push_back((self.last, record));
     }
 
-    /// Counts a change without a record. No group may be written until a checkpoint has it.
+    /// Counts a change without a record. Unless it is an intent, no group may be written until a checkpoint
+    /// has it.
     pub(crate) fn count_unrecorded(&mut self) {
         self.last += 1;
     }
@@ -177,7 +178,7 @@ mod tests {
     fn changed(extents: &[u64]) -> Journal {
         let mut journal = Journal::default();
         for &extent in extents {
-            journal.append(JournalRecord { volume: VOLUME, extent, chunks: Chunks::UNMAPPED });
+            journal.append(JournalRecord { volume: VOLUME, extent, chunks: Chunks::UNMAPPED, intent: None });
             journal.hold(VOLUME, extent);
         }
         journal

@@ -75,7 +75,7 @@ async fn write_staggered(rig: &Rig, extents: u32, chunk: u64) -> Duration {
 }
 
 #[test]
-fn durable_writes_after_a_snapshot_wait_for_one_group_and_share_its_flush() {
+fn durable_writes_after_a_snapshot_wait_for_one_step_and_a_running_group() {
     run(3, |handle| async move {
         let (mut rig, traffic) = written(&handle, true).await;
         set_members(&rig.pool, volume_id(1), &[1, 2], &[]).await.unwrap();
@@ -90,8 +90,8 @@ fn durable_writes_after_a_snapshot_wait_for_one_group_and_share_its_flush() {
         let longest = write_staggered(&rig, 24, 3).await;
         let [.., flushes] = traffic.take();
         println!("{flushes} flushes; {longest:?} at most, {alone:?} alone");
-        assert!(flushes <= 24 / 3, "three writes arrive during a group, and share the next");
-        assert!(longest < alone * 7 / 4, "a write waits for the running group and for its own");
+        assert_eq!((flushes, alone), (0, Duration::from_micros(100)), "the data is written beside its group");
+        assert!(longest <= alone * 2, "a write waits for the running group and for its own");
     });
 }
 
