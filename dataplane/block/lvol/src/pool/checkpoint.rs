@@ -179,7 +179,13 @@ impl Inner {
         if let Some(unfinished) = unfinished {
             self.write(unfinished).await?;
         }
-        let next = self.capture(false).await;
+        let next = {
+            let _lock = self.journal_lock.lock().await;
+            // The capture may repeat a number. Groups that follow it would be replayed without the pending
+            // records that it makes obsolete.
+            self.state.borrow_mut().journal.restart();
+            self.capture_locked(false)
+        };
         self.write(next).await?;
         mark!("lvol-resumed");
         self.state.borrow_mut().read_only = None;

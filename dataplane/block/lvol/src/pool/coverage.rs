@@ -169,6 +169,9 @@ impl Inner {
             stored.map_err(|error| self.checksum_fault(error))?;
             mark!("rot-replica-covered");
         }
+        if !covered.0.is_covered.get() {
+            self.confirm_intents().await?;
+        }
         covered.0.is_covered.set(true);
         Ok(Some(covered))
     }

@@ -205,6 +205,11 @@ impl MetadataImage {
                                volume has freed space since, it may show data that another one wrote there";
             find("journal", explanation.into(), Remedy::AcceptLoss);
         }
+        for (volume, _) in &self.replay.intents.unreadable {
+            let explanation = "the data of one of its last writes cannot be read, so the pool is read-only. Accepting the loss gives \
+                               that write up on this replica";
+            find(&format!("volume {volume}"), explanation.into(), Remedy::AcceptLoss);
+        }
         let groups = match self.replay.single_copy_groups {
             0 => None,
             1 => Some("one group".to_owned()),

@@ -18,8 +18,8 @@ pub(super) struct CheckedIntents {
     pub(super) applied: Vec<JournalRecord>,
     /// Intents with other data: their writes never ended, or the data has rotted.
     pub(super) dropped: Vec<JournalRecord>,
-    /// Volumes of the intents whose data cannot be read.
-    pub(super) unreadable: Vec<VolumeId>,
+    /// Volume and data of the intents whose data cannot be read.
+    pub(super) unreadable: Vec<(VolumeId, HashedData)>,
 }
 
 /// Checks the last record of each extent, if that is an intent.
@@ -48,7 +48,7 @@ pub(super) async fn check_intents(
                 checked.dropped.push(*record);
             }
             Err(fault) if matches!(fault.source, FaultCause::Io(IoError::Medium)) => {
-                checked.unreadable.push(record.volume);
+                checked.unreadable.push((record.volume, expected));
             }
             Err(fault) => return Err(fault),
         }

@@ -12,7 +12,8 @@
 //! - A checkpoint ends the journal before it. So an intent counts only if its grant ends before the next
 //!   capture, which then has the change.
 //! - The intent of a failed write is cancelled by a record before its chunks are used again.
-//! - Only a replica with peers has intents, so that others can outvote it if the hashed data rots.
+//! - Only a replica with peers has intents, so that others can outvote it if the hashed data rots. They
+//!   are confirmed before it becomes lone.
 
 use std::ops::Range;
 use std::rc::{Rc, Weak};
@@ -25,6 +26,7 @@ use basalt_reactor::Handle;
 use super::metadata_server::reply;
 use super::state::{OpenGrant, Until};
 use super::{Inner, State, Volume};
+use crate::error::ReadOnlyReason;
 use crate::layout::{CHUNKS, HashedData, JournalRecord, UNIT_BYTES};
 use crate::metadata_client::{MetadataCall, MetadataResponse, Wanted};
 
@@ -91,6 +93,17 @@ impl Inner {
         }
     }
 
+    /// Waits until all intents are confirmed that writes so far may have.
+    pub(super) async fn confirm_intents(self: &Rc<Self>) -> Result<(), ReadOnlyReason> {
+        if self.state.borrow().checkpoints.superblock().allows_intents {
+            self.drain_writes().await;
+        }
+        if self.state.borrow().intents.oldest_unconfirmed().is_some() {
+            self.commit_map_changes(Until::Durable).await?;
+        }
+        Ok(())
+    }
+
     /// Handles a call for a grant again once all changes so far are confirmed.
     pub(super) fn retry_when_confirmed(self: &Rc<Self>, call: MetadataCall) {
         mark!("member-write-awaits-confirmation");
@@ -141,13 +154,14 @@ async fn confirm_when_idle(pool: Weak<Inner>, handle: Handle, mut oldest: u64) {
 impl State {
     /// Adds the queued intents to the records of a commit.
     pub(super) fn take_intents(&mut self, records: &mut Vec<JournalRecord>) {
-        for (grant, data) in self.intents.take_queued(self.journal.position().first) {
+        self.intents.take_queued(self.journal.position().first, |grant, data| {
             let open = self.grants.get(grant).expect("the end of a grant forgets its intent");
-            let Some(volume) = self.volumes.get(&open.volume).and_then(Volume::data) else { continue };
+            // The checkpoint that deletes the last replica allows no intents.
+            let Some(Volume::Ready(volume)) = self.volumes.get(&open.volume) else { return false };
             let (mut chunks, _) = volume.map.get(open.extent);
             // A suspension has undone the change that this one builds on, and the grant will fail.
             if open.chunks.iter().any(|granted| granted.before != chunks.0[granted.chunk]) {
-                continue;
+                return false;
             }
             open.chunks.iter().for_each(|granted| chunks.0[granted.chunk] = granted.after);
             records.push(JournalRecord {
@@ -156,7 +170,8 @@ impl State {
                 chunks,
                 intent: Some(data),
             });
-        }
+            true
+        });
     }
 }
 

@@ -163,6 +163,8 @@ impl Inner {
 
     /// Writes all pending records and intents in as many groups as they need, and at least one.
     async fn write_group(self: &Rc<Self>, until: Until) -> Result<Attempt, ReadOnlyReason> {
+        // Intents that are still being written belong to a commit whose future was dropped.
+        self.finish_intents(false);
         let (records, last_change, durable) = {
             let mut state = self.state.borrow_mut();
             let for_intents = state.intents.need_durable_group() && !planted!("lvol-confirmation-cached");

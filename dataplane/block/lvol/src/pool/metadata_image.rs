@@ -132,8 +132,8 @@ impl MetadataImage {
     /// Isolates the volumes with an intent whose data cannot be read. The pool is read-only then, so that a
     /// later import still finds the intent.
     fn isolate_unreadable(&mut self) {
-        let unreadable = &self.replay.intents.unreadable;
-        for volume in self.volumes.iter_mut().filter(|volume| unreadable.contains(&volume.directory.volume)) {
+        let is_hit = |id| self.replay.intents.unreadable.iter().any(|(volume, _)| *volume == id);
+        for volume in self.volumes.iter_mut().filter(|volume| is_hit(volume.directory.volume)) {
             self.loader.unreadable.set(true);
             if let Ok(data) = std::mem::replace(&mut volume.loaded, Err(DamageReason::Unreadable)) {
                 data.map.release(&mut NotCounted);

@@ -112,22 +112,17 @@ impl Verifier {
 
     /// Trusts each unverified page whose content still has the given CRC, and returns their number.
     pub async fn adopt(&self, offset: u64, crcs: &[Option<u32>]) -> Result<u64, IoError> {
-        let (range, crcs) = (offset..offset.saturating_add(crcs.len() as u64 * UNIT_BYTES), crcs.to_vec());
-        let pages = range.start / UNIT_BYTES..range.end / UNIT_BYTES;
-        self.0
-            .volume
-            .doubts
-            .end(pages.clone(), |page| crcs.get(length(page - pages.start)).is_some_and(Option::is_some));
-        self.fold(Access::Change, range, 0, async move |checker, adopted, pages, mut units| {
-            for run in crcs[pages].chunk_by(|one, next| one.is_some() == next.is_some()) {
+        let (range, sums) = (offset..offset.saturating_add(crcs.len() as u64 * UNIT_BYTES), crcs.to_vec());
+        let adopted = self.fold(Access::Change, range, 0, async move |checker, adopted, pages, mut units| {
+            for run in sums[pages].chunk_by(|one, next| one.is_some() == next.is_some()) {
                 if run[0].is_some() {
                     *adopted += checker.adopt(units.start, run).await?;
                 }
                 units.start += run.len() as u64;
             }
             Ok(())
-        })
-        .await
+        });
+        adopted.await.inspect(|_| self.0.volume.doubts.end(offset / UNIT_BYTES, crcs))
     }
 
     /// Verifies pages, and announces that their next write under this fence has the content that they should
@@ -227,7 +222,9 @@ impl Verifier {
     /// Returns the next pages that are unverified or known to be bad, with bounded work.
     pub async fn suspects(&self, from: u64) -> Result<Suspects, IoError> {
         let SuspectRuns { runs, next } = self.suspect_runs(from).await?;
-        Ok(Suspects { ranges: runs.into_iter().map(|(run, _)| run).collect(), next })
+        let mut suspects = Suspects { ranges: runs.into_iter().map(|(run, _)| run).collect(), next };
+        self.0.volume.doubts.merge_into(from, &mut suspects);
+        Ok(suspects)
     }
 
     /// Lists the pages that are known to be bad.

@@ -257,6 +257,7 @@ fn a_page_whose_unconfirmed_data_has_rotted_is_unverified() {
         let (verifier, zeroes) = (device(&pool, 1).verifier(&rig.handle), crc32c(&[0; 4096]));
         let expected = [PageCheck::Verified(zeroes), PageCheck::Unverified(zeroes)];
         assert_eq!(verifier.verify(2 * PAGE..4 * PAGE).await.unwrap(), expected);
+        assert_eq!(verifier.suspects(0).await.unwrap().ranges[0], 3 * PAGE..4 * PAGE);
         verifier.adopt(3 * PAGE, &[Some(zeroes)]).await.unwrap();
         assert_eq!(verifier.verify(3 * PAGE..4 * PAGE).await.unwrap(), [PageCheck::Verified(zeroes)]);
     });
@@ -284,6 +285,41 @@ fn an_import_that_cannot_read_or_write_keeps_an_unconfirmed_write() {
             Bytes::open(&rig.handle, &*device(&pool, 1)).read(3 * PAGE, 4096).await.unwrap(),
             [1; 4096]
         );
+    });
+}
+
+#[test]
+fn a_repair_gives_up_an_intent_whose_data_is_unreadable_until_it_is_overwritten() {
+    play(async |rig| {
+        rig.write(3, 1, true).await;
+        let (disk, data) = (Arc::new(FaultyDevice::new(rig.crashed())), Lba(rig.offset_of(3) / 512));
+        // The inspection and the repair each read it once before the zeroes are written.
+        let range = data..Lba(data.0 + 1);
+        disk.faults().inject(Fault {
+            range,
+            count: 2,
+            ..Fault::always(OperationKind::Read, IoError::Medium)
+        });
+        let left = basalt_lvol::repair(&rig.handle, named_all(&[disk.clone() as _])).await.unwrap();
+        assert_eq!(left.findings, []);
+        let pool = rig.import(disk).await;
+        assert_eq!(
+            Bytes::open(&rig.handle, &*device(&pool, 1)).read(3 * PAGE, 4096).await.unwrap(),
+            [0; 4096]
+        );
+    });
+}
+
+#[test]
+fn a_replica_becomes_lone_only_when_its_intents_are_confirmed() {
+    play(async |rig| {
+        rig.write(3, 1, true).await;
+        set_members(&rig.pool, volume_id(1), &[1], &[]).await.unwrap();
+        let disk = rig.crashed();
+        Bytes::open(&rig.handle, &*disk).write(rig.offset_of(3), &[2; 512]).await.unwrap();
+        let pool = rig.import(disk).await;
+        let found = Bytes::open(&rig.handle, &*device(&pool, 1)).read(3 * PAGE, 4096).await;
+        assert_eq!(found.err(), Some(IoError::Medium), "rot is an error, and brings no older data back");
     });
 }
 

@@ -68,11 +68,11 @@ impl Intents {
         !self.queued.is_empty()
     }
 
-    /// Takes the queued intents for a commit. `journal` is the first group of its journal.
-    pub(crate) fn take_queued(&mut self, journal: u64) -> impl Iterator<Item = (u64, HashedData)> {
-        let writing = |(grant, _): &(u64, _)| Intent { grant: *grant, journal, stage: Stage::Writing(None) };
-        self.open.extend(self.queued.iter().map(writing));
-        self.queued.drain(..)
+    /// Offers the queued intents to a commit, and drops those that `take` refuses. `journal` is the first group
+    /// of its journal.
+    pub(crate) fn take_queued(&mut self, journal: u64, mut take: impl FnMut(u64, HashedData) -> bool) {
+        let taken = self.queued.drain(..).filter(|(grant, data)| take(*grant, *data));
+        self.open.extend(taken.map(|(grant, _)| Intent { grant, journal, stage: Stage::Writing(None) }));
     }
 
     /// Notes the result of a commit for its intents, up to the next one whose grant has ended. Returns the
