@@ -36,7 +36,7 @@ impl SectorCipher {
     fn transform(&mut self, number: u64, source: Option<&Sector>, target: &mut Sector) {
         match is_zero(source.unwrap_or(target)) {
             true => target.fill(0),
-            // The tweak is dm-crypt's `plain64` (Linux, Documentation/admin-guide/device-mapper/dm-crypt.rst).
+            // dm-crypt's `plain64` (Linux, Documentation/admin-guide/device-mapper/dm-crypt.rst).
             false => self.0.apply(number.into(), source, target),
         }
     }

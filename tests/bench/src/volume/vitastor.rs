@@ -27,7 +27,7 @@ const ETCD: &str = "http://127.0.0.1:2379";
 const PLACEMENT_GROUPS: usize = 12;
 /// Length of an OSD's sparse file. An OSD reads all its metadata at the start, so a larger one takes longer.
 const OSD_BYTES: u64 = 8 << 30;
-/// Settings for disks with power-loss protection (Vitastor's docs/config/layout-cluster.en.md).
+/// Settings for disks with power-loss protection (Vitastor's manual, "Cluster-Wide Disk Layout Parameters").
 const NO_SYNCS: &str =
     " --disable_data_fsync 1 --disable_meta_fsync 1 --disable_journal_fsync 1 --immediate_commit all";
 

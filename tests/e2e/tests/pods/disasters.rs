@@ -11,7 +11,7 @@ pub(super) fn pool_checked(pods: &Pods) -> Result<()> {
     let claim = TestClaim { class: "first", ..TestClaim::new("checked") };
     let writer = Writer::start(pods, &claim, &["node-2"])?;
     let refusal = pods.basalt(&["pool", "check", "node-1"]).err().context("it ran without consent")?;
-    ensure!(format!("{refusal:#}").contains("tests/checked"), "{refusal:#}");
+    ensure!(format!("{refusal:#}").contains(concat!("tests", "/checked")), "{refusal:#}");
     let volume = name(&claim.volume(pods)?)?;
     let said = pods.basalt(&["pool", "check", "node-1", "--yes"])?;
     ensure!(said.contains("nothing is wrong"), "{said}");

@@ -76,7 +76,7 @@ pub struct JournalRecord {
     pub extent: u64,
     /// New chunks of the extent.
     pub chunks: Chunks,
-    /// Data of the change, if the record was written beside it. Such a record holds only if that data is there.
+    /// Data of the change, if the record was written beside it. The record holds only if the data is there.
     pub intent: Option<HashedData>,
 }
 

@@ -57,8 +57,8 @@ pub(super) async fn check_intents(
 }
 
 impl State {
-    /// Keeps the data of applied intents from being overwritten before the import's checkpoint, and doubts the
-    /// pages that the dropped ones would have changed.
+    /// Keeps the data of applied intents from being overwritten before the import's checkpoint, and doubts
+    /// the pages that the dropped ones would have changed.
     pub(super) fn adopt_intents(&mut self, intents: &CheckedIntents, chunk_units: u64) {
         intents.applied.iter().for_each(|record| self.journal.hold(record.volume, record.extent));
         for record in intents.dropped.iter().filter(|_| !planted!("lvol-dropped-intent-trusted")) {

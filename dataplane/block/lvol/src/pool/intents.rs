@@ -1,8 +1,8 @@
 //! Intents: a durable first write in one step (docs/internals/disk-format.md, "Intents").
 //!
 //! An intent is a journal record that is written beside its data, and has a hash of that data. The write is
-//! acknowledged once both are durable. The usual record follows in a later group, and *confirms* it. An import
-//! checks the data of each intent without a confirmation ([`super::journal_replay`]).
+//! acknowledged once both are durable. The usual record follows in a later group, and *confirms* it. An
+//! import checks the data of each intent without a confirmation ([`super::journal_replay`]).
 //!
 //! # Why it is safe
 //!
@@ -134,8 +134,8 @@ impl Inner {
     }
 }
 
-/// Writes a group whenever a change has waited for one for [`CONFIRMATION_DELAY`]. Ends when no intent is left
-/// to confirm.
+/// Writes a group whenever a change has waited for one for [`CONFIRMATION_DELAY`]. Ends when no intent is
+/// left to confirm.
 async fn confirm_when_idle(pool: Weak<Inner>, handle: Handle, mut oldest: u64) {
     loop {
         handle.sleep(CONFIRMATION_DELAY).await;

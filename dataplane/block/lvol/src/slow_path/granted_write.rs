@@ -97,13 +97,17 @@ impl SlowPath {
         self.end_grant(grant.id, result.map(|()| data), fua).await
     }
 
-    /// True if a grant takes one write to the lead, which overwrites no unit that the volume has.
+    /// True if a grant takes one write to the lead, which overwrites no unit that the volume has. An append
+    /// does not count: the next one overwrites its zeroes, and would wait for the confirmation.
     fn is_one_new_run(&self, chunks: &[GrantedChunk], blocks: &Range<u64>) -> bool {
         let start = chunks[0].destination();
         let fits = |(nth, granted): (usize, &GrantedChunk)| {
             let (part, first) =
                 (self.part_of(granted, blocks), self.chunk_range(granted.chunk, blocks.start).start);
-            self.volume.units_of(part.start - first..part.end - first) & !granted.missing() == 0
+            let new = granted.missing() & self.volume.pool.all_units();
+            let touched = self.volume.units_of(part.start - first..part.end - first);
+            touched & !new == 0
+                && new & !(touched | granted.before.own()) == 0
                 && start.is_before(granted.destination(), nth)
                 && (chunks.len() == 1 || self.with_fill(granted, &part) == part)
         };

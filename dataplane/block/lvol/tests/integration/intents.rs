@@ -148,7 +148,7 @@ impl Rig {
 #[test]
 fn a_first_write_takes_one_step_in_a_hole_and_after_each_snapshot() {
     play(async |rig| {
-        for (round, pages) in [(1, [3, 40, 41]), (2, [3, 7, 40]), (3, [5, 6, 300])] {
+        for (round, pages) in [(1, [3, 40, 42]), (2, [3, 7, 40]), (3, [5, 6, 300])] {
             for page in pages {
                 assert_eq!(rig.cost(rig.write(page, round, true)).await, [1, 2, 0], "{round} {page}");
                 assert_eq!(rig.cost(rig.bytes.flush()).await[..2], [0, 0], "the flush needs no group");

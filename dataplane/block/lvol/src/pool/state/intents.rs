@@ -68,8 +68,8 @@ impl Intents {
         !self.queued.is_empty()
     }
 
-    /// Offers the queued intents to a commit, and drops those that `take` refuses. `journal` is the first group
-    /// of its journal.
+    /// Offers the queued intents to a commit, and drops those that `take` refuses. `journal` is the first
+    /// group of its journal.
     pub(crate) fn take_queued(&mut self, journal: u64, mut take: impl FnMut(u64, HashedData) -> bool) {
         let taken = self.queued.drain(..).filter(|(grant, data)| take(*grant, *data));
         self.open.extend(taken.map(|(grant, _)| Intent { grant, journal, stage: Stage::Writing(None) }));

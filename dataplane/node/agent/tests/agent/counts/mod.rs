@@ -128,11 +128,11 @@ fn steps_max(setup: Setup, kind: Kind, iops: u32) -> f64 {
         // Missed: the marks, the page of checksums and a read of the rest of the unit precede the write.
         (Overwrite512, _) if is_large => (3.45, 5.15),
         (Overwrite512, _) => (2.2, 3.3),
-        // Missed: writes that find the journal busy wait for its group, and share a flush and the next group.
-        (FirstWrite, FAST) if is_large => (5.25, 10.4),
-        (FirstWrite, FAST) => (4.2, 6.4),
-        // Missed: the mirror's mark, the data and the journal's group follow each other.
-        (FirstWrite, _) if is_mirrored => (3.0, 6.0),
+        // Missed: after the mirror's mark, writes that find the journal busy wait for its running group.
+        (FirstWrite, FAST) if is_large => (2.75, 6.75),
+        (FirstWrite, FAST) => (1.75, 3.8),
+        // The mirror's mark, and then the data beside its intent.
+        (FirstWrite, _) if is_mirrored => (2.0, 4.0),
         (FirstWrite, _) => (2.2, 4.4),
     };
     if setup.has_fua { with_fua } else { without }
