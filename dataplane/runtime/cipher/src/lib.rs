@@ -1,7 +1,7 @@
 //! The ciphers of the data path, from AWS-LC (docs/decisions/0443-ciphers-of-the-data-path.md).
 //!
-//! They read from one place and write to another, in parts, which the safe crate `aws-lc-rs` does not offer.
-//! The contracts are those of AWS-LC's include/openssl/cipher.h.
+//! A record is read from one place and written to another, in parts, which the safe crate `aws-lc-rs` does
+//! not offer. The contracts are those of AWS-LC's include/openssl/cipher.h.
 #![allow(unsafe_code, reason = "calls of a C library")]
 
 mod context;
