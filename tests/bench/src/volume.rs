@@ -1,6 +1,7 @@
 //! Thin volumes of a real cluster, beside the bare disk, SPDK, Vitastor and Ceph. All targets share one core,
 //! and the host has another.
 
+mod attached;
 mod busy;
 mod cases;
 mod ceph;
@@ -8,6 +9,7 @@ mod chart;
 mod checksums;
 pub(crate) mod cluster;
 mod contender;
+mod features;
 mod fio;
 pub(crate) mod network;
 mod peer;
@@ -73,6 +75,13 @@ pub(crate) struct Options {
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
     #[arg(conflicts_with_all = ["busy", "checksums", "spdk_target"])]
     pgbench: Option<u32>,
+    /// Measure features of three replicas instead, in the first folder: transports, encryption, clones, and
+    /// background work with the latency beside it. Needs root, and Debian's qemu-utils and qemu-block-extra
+    #[arg(long, conflicts_with_all = ["busy", "checksums", "pgbench", "spdk_target", "ceph", "vitastor", "chart"])]
+    features: bool,
+    /// Write the disks' files once before the measurement, so that the file system has no holes to fill
+    #[arg(long, conflicts_with_all = ["busy", "checksums", "pgbench", "features", "spdk_target", "ceph", "vitastor"])]
+    written: bool,
     /// Compare three replicas with Ceph RBD too. Needs root, and Debian's ceph-mon and ceph-osd
     #[arg(long, conflicts_with_all = ["busy", "checksums", "pgbench"])]
     ceph: bool,
@@ -123,6 +132,9 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
     if let Some(scale) = options.pgbench {
         return pgbench::run(folders[0].path(), scale, arguments, duration);
     }
+    if options.features {
+        return features::run(folders[0].path(), arguments, duration);
+    }
     if options.ceph {
         ceph::check()?;
     }
@@ -171,7 +183,9 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
 /// Starts all contenders with volumes of these sizes, and fills the first volume of each.
 fn contenders(options: &Options, folder: &Path, replicas: u8, sizes: &[u64]) -> Result<Vec<Contender>> {
     let basalt = |kind| {
-        let cluster = Cluster::start(folder, Setup { nodes: replicas, shares_one_core: true })?;
+        let setup = Setup { nodes: replicas, shares_one_core: true };
+        let start = if options.written { Cluster::start_on_written_files } else { Cluster::start };
+        let cluster = start(folder, setup)?;
         Contender::basalt(kind, cluster, sizes)
     };
     let mut all = vec![basalt(Kind::Basalt)?, basalt(Kind::Attached)?];

@@ -378,6 +378,7 @@ pub(super) const ARROWS: &[(&str, &[&str])] = &[
             "agent",
             "bdev",
             "cache",
+            "calls",
             "client",
             "clock",
             "core",

@@ -172,7 +172,7 @@ fn output(line: &str, portal: SocketAddr) -> Result<String> {
 }
 
 /// Number behind the last `words`.
-fn number_after(text: &str, words: &str) -> Result<f64> {
+pub(crate) fn number_after(text: &str, words: &str) -> Result<f64> {
     let number = text.rsplit_once(words).and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
     number.with_context(|| format!("no number follows {words:?} in: {text}"))
 }

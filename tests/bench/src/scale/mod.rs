@@ -3,7 +3,7 @@
 mod daemons;
 mod kubernetes;
 mod members;
-mod prometheus;
+pub(crate) mod prometheus;
 
 use anyhow::Result;
 

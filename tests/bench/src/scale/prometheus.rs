@@ -1,7 +1,7 @@
 //! Reading of pages of metrics.
 
 /// Returns the labels and the value of each series of a metric, in Prometheus's text format.
-pub(super) fn series<'a>(page: &'a str, metric: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
+pub(crate) fn series<'a>(page: &'a str, metric: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
     page.lines().filter_map(move |line| {
         let (labels, value) = line.strip_prefix(metric)?.strip_prefix('{')?.rsplit_once("} ")?;
         Some((labels, value.parse().ok()?))

@@ -20,6 +20,7 @@ use tokio::runtime::Runtime;
 
 use super::{DISK_BYTES, network};
 use crate::daemon::program;
+use crate::local::output;
 use crate::peers::Process;
 use crate::rehome::node_spec;
 use crate::spdk::{free_address, start_listening};
@@ -29,6 +30,8 @@ const COMMON_FLAGS: [&str; 2] = ["--insecure-plaintext=true", "--cluster-name=be
 /// Changes that are under way at once.
 const CHANGES_AT_ONCE: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Length of a file that is written before it becomes a disk.
+const WRITTEN_DISK_MIB: u64 = 6 << 10;
 pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy)]
@@ -44,7 +47,8 @@ pub(crate) struct Cluster {
     pub(crate) client: Client,
     pub(crate) runtime: Runtime,
     _member: Process,
-    _folder: TempDir,
+    /// Folder of all files, and of backups.
+    pub(crate) folder: TempDir,
 }
 
 pub(crate) struct Node {
@@ -70,22 +74,34 @@ impl Node {
 impl Cluster {
     /// Starts the processes, and waits until all pools are open.
     pub(crate) fn start(parent: &Path, setup: Setup) -> Result<Self> {
-        Self::start_with(parent, setup, |_, _| ())
+        Self::start_with(parent, setup, |_, _, _| Ok(()))
+    }
+
+    /// Same as [`Self::start`], with disks that have no holes.
+    pub(crate) fn start_on_written_files(parent: &Path, setup: Setup) -> Result<Self> {
+        Self::start_with(parent, setup, |_, _, disk| {
+            let mut dd = Command::new("dd");
+            dd.args(["if=/dev/zero", "bs=1M", "conv=fsync", &format!("count={WRITTEN_DISK_MIB}")]);
+            output(dd.stdout(std::fs::File::create(disk)?)).map(drop)
+        })
     }
 
     /// Same as [`Self::start`], with daemons that [`network::cut`] can tell apart.
     pub(crate) fn start_for_cuts(parent: &Path, setup: Setup) -> Result<Self> {
-        Self::start_with(parent, setup, |number, daemon| _ = daemon.gid(network::group(number)))
+        Self::start_with(parent, setup, |number, daemon, _| {
+            daemon.gid(network::group(number));
+            Ok(())
+        })
     }
 
-    fn start_with(parent: &Path, setup: Setup, prepare: fn(u8, &mut Command)) -> Result<Self> {
+    fn start_with(parent: &Path, setup: Setup, prepare: fn(u8, &mut Command, &Path) -> Result<()>) -> Result<Self> {
         let (owned, runtime, api) = (tempfile::tempdir_in(parent)?, Runtime::new()?, free_address()?);
         let folder = owned.path().canonicalize()?;
         let member = start_member(&folder, api)?;
         let security = Security::Plaintext(Identity::new("bench", Role::Operator, "bench")?);
         let client =
             runtime.block_on(async { Client::new(ClientConfig::new(vec![api.to_string()], security)) })?;
-        let mut cluster = Self { nodes: Vec::new(), client, runtime, _member: member, _folder: owned };
+        let mut cluster = Self { nodes: Vec::new(), client, runtime, _member: member, folder: owned };
         for number in 0..setup.nodes {
             let (name, address, metrics) = (format!("node-{number}"), free_address()?, free_address()?);
             let data = folder.join(&name);
@@ -104,7 +120,9 @@ impl Cluster {
                 .arg(format!("--metrics-listen={metrics}"))
                 .arg("--data-dir")
                 .arg(&data);
-            prepare(number, &mut command);
+            // As in the chart and the systemd unit.
+            command.env("MALLOC_MMAP_THRESHOLD_", "131072").arg("--backup-folder").arg(&folder);
+            prepare(number, &mut command, &disk)?;
             let log = data.with_extension("log");
             let mut node = Node { name: name.parse()?, metrics, address, command, log, daemon: None };
             node.start()?;
@@ -176,7 +194,7 @@ impl Cluster {
         self.nodes.iter().filter_map(|node| Some(node.daemon.as_ref()?.0.id())).collect()
     }
 
-    fn change(&self, mutations: &[Mutation]) -> Result<()> {
+    pub(crate) fn change(&self, mutations: &[Mutation]) -> Result<()> {
         let changes = stream::iter(mutations).map(|mutation| self.client.change_once(mutation));
         self.runtime.block_on(changes.buffer_unordered(CHANGES_AT_ONCE).try_collect::<Vec<_>>())?;
         Ok(())

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::reads;
 use crate::local::output;
-use crate::subject::{Figures, TARGET_CORE};
+use crate::subject::{Figures, LOAD_CORE, TARGET_CORE};
 
 /// Loads the bare disk: a file, from the targets' core.
 pub(super) fn run(file: &Path, load: &Load, synchronous: bool) -> Result<Figures> {
@@ -20,6 +20,13 @@ pub(super) fn run(file: &Path, load: &Load, synchronous: bool) -> Result<Figures
     command.args(["--ioengine=io_uring", "--direct=1", "--fallocate=none"]);
     command.arg(format!("--cpus_allowed={TARGET_CORE}")).args(synchronous.then_some("--sync=dsync"));
     Ok(measure(&mut command, load)?.0)
+}
+
+/// Loads a block device, from the hosts' core.
+pub(super) fn run_on_device(device: &Path, load: &Load) -> Result<Figures> {
+    let mut command = Command::new("fio");
+    command.args(["--name=bench", "--ioengine=io_uring", "--direct=1", "--filename"]).arg(device);
+    Ok(measure(command.arg(format!("--cpus_allowed={LOAD_CORE}")), load)?.0)
 }
 
 /// Adds a load to a command that names a job and its engine. Returns the figures and the number of commands.

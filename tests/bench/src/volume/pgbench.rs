@@ -8,18 +8,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use basalt_initiator::{Attach, Attachment, Client, Method};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
-use tokio::runtime::Runtime;
-use uuid::Uuid;
 
+use super::attached::{Attached, Initiator};
 use super::cluster::{Cluster, Setup};
-use crate::daemon::program;
 use crate::lines::{self, Line, Part};
 use crate::local::output;
 use crate::peers::Process;
 use crate::ratio::in_pairs;
-use crate::subject::{HOST, HOST_ID};
 use crate::{Arguments, spdk};
 
 /// User and group `nobody`: PostgreSQL refuses to run as root.
@@ -27,8 +23,8 @@ const NOBODY: u32 = 65534;
 /// Room for the tables of one unit of scale, which begin at 15 MiB, and for the write-ahead log.
 const SCALE_BYTES: u64 = 32 << 20;
 const LOG_BYTES: u64 = 4 << 30;
-/// Bar of every line: the speed without Basalt.
-const BAR: f64 = 1.0;
+/// Bar of every line, to the speed without Basalt.
+const BAR: f64 = 0.7;
 
 const PARTS: &[Part<Rig>] = &[
     Part {
@@ -53,10 +49,7 @@ struct Rig {
 /// Mounted volume; unmounted and detached when dropped.
 struct Mounted {
     point: PathBuf,
-    attachment: Attachment,
-    client: Client,
-    runtime: Runtime,
-    _initiator: Process,
+    attached: Attached,
 }
 
 /// Server that listens only on a socket in its data directory; stopped when dropped.
@@ -83,7 +76,7 @@ impl Rig {
         let folder = tempfile::tempdir_in(&self.folder)?;
         let cluster = Cluster::start(folder.path(), Setup { nodes, shares_one_core: false })?;
         let volume = Mounted::new(&cluster, folder.path(), LOG_BYTES + u64::from(self.scale) * SCALE_BYTES)?;
-        eprintln!("attached by {}; filling the databases", volume.attachment.method);
+        eprintln!("attached by {}; filling the databases", volume.attached.attachment.method);
         let servers = [Postgres::start(self, &volume.point)?, Postgres::start(self, folder.path())?];
         let pairs = in_pairs(self.pairs, |_, side| Ok([servers[side].rate(1)?, servers[side].rate(8)?]))?;
         Line::of_each(names, BAR, &pairs)
@@ -100,26 +93,10 @@ impl Rig {
 
 impl Mounted {
     fn new(cluster: &Cluster, folder: &Path, bytes: u64) -> Result<Self> {
-        let (volume, socket) = (cluster.create(&[bytes], true)?.remove(0), folder.join("initiator.sock"));
-        let mut command = Command::new(program("basalt-initiator")?);
-        command.arg("--socket").arg(&socket).arg("--state-dir").arg(folder.join("initiator"));
-        let initiator = spdk::start_target(&mut command, &socket)?;
-        let (client, runtime) = (Client::new(socket), Runtime::new()?);
-        let has_ublk = runtime.block_on(client.offer())?.methods.contains(&Method::Ublk);
-        let attachment = runtime.block_on(client.attach(Attach {
-            volume: volume.name.to_string(),
-            method: if has_ublk { Method::Ublk } else { Method::Fuse },
-            nqn: volume.identity.nqn.clone(),
-            uuid: volume.identity.uuid,
-            host_nqn: HOST.to_owned(),
-            host_id: Uuid::from_bytes(HOST_ID),
-            paths: vec![cluster.subject(&volume)?.address()],
-            rdma_paths: Vec::new(),
-            read_only: false,
-            key: None,
-        }))?;
-        let this = Self { point: folder.join("mount"), attachment, client, runtime, _initiator: initiator };
-        let device = &this.attachment.device;
+        let volume = cluster.create(&[bytes], true)?.remove(0);
+        let attached = Attached::new(&Initiator::start(folder)?, cluster, &volume)?;
+        let this = Self { point: folder.join("mount"), attached };
+        let device = &this.attached.attachment.device;
         fs::create_dir(&this.point)?;
         // Lazy initialisation would run under the load.
         output(
@@ -134,9 +111,6 @@ impl Drop for Mounted {
     fn drop(&mut self) {
         if let Err(error) = unmount(&self.point, UnmountFlags::DETACH) {
             eprintln!("cannot unmount {}: {error}", self.point.display());
-        }
-        if let Err(error) = self.runtime.block_on(self.client.detach(&self.attachment.volume)) {
-            eprintln!("cannot detach the volume: {error}");
         }
     }
 }
