@@ -14,7 +14,7 @@ use super::{Facts, Findings};
 use crate::output::{bytes, counted};
 
 /// Bytes of data whose checksums take one byte of memory.
-const DATA_PER_MEMORY: u64 = 512;
+const DATA_PER_MEMORY: u64 = 860;
 /// Use of a pool below which its daemon is not asked for metrics.
 const USED_MIN: u64 = 16 << 30;
 /// Daemons that are asked at a time, and the time for all of them. Later ones are left out.

@@ -10,6 +10,7 @@ pub(crate) mod cache;
 pub(crate) mod channel;
 pub(crate) mod checker;
 pub(crate) mod doubts;
+mod entry_group;
 pub(crate) mod repairs;
 
 use std::collections::BTreeSet;
@@ -28,7 +29,7 @@ use crate::layout::checksums::{DISK_UNITS, Entry, SECTOR_BYTES};
 use crate::layout::{DISKS_MAX, PAGE_BYTES};
 use cache::PageCache;
 
-/// Default of [`crate::Pool::set_checksum_memory`]. It covers 128 GiB of data.
+/// Default of [`crate::Pool::set_checksum_memory`]. It covers 215 GiB of data.
 pub const CHECKSUM_MEMORY_DEFAULT: u64 = 256 << 20;
 
 /// Counters of a volume since its pool was imported.

@@ -25,13 +25,13 @@ use crate::replication::volume::{NQN, Setup, Volume};
 use crate::subject::{Figures, Subject, TARGET_CORE};
 use crate::table::{medians, pairs};
 
-/// Size of each volume. Its checksums take 4 MiB of memory.
+/// Size of each volume. Its checksums take 2.4 MiB of memory.
 const VOLUME_BYTES: u64 = 2 * GIB;
 /// Names of the volumes, and their memory for checksums.
 const VARIANTS: [(&str, Option<u64>); 3] = [
     ("checksums", Some(CHECKSUM_MEMORY_DEFAULT)),
     ("no checksums", None),
-    ("a quarter in memory", Some(MIB)),
+    ("a quarter in memory", Some(6 * MIB / 10)),
 ];
 /// Index of the variant without checksums. It runs between the others, so each pair is adjacent in time.
 const BASELINE: usize = 1;

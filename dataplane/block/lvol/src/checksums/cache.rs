@@ -2,26 +2,28 @@
 //!
 //! A request *pins* a page, and the owner replaces only pages without pins. A write needs a *writable* page,
 //! whose region is durably marked open. Flags and pins share one word, so the owner either sees a pin or
-//! keeps it from being taken. Each entry has a bit that locks its unit.
+//! keeps it from being taken. Each entry has a bit that locks its unit ([`super::entry_group`]).
 
 use std::fmt;
 use std::ops::{Deref, Range};
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
 
 use basalt_dma::prefetch;
 use basalt_reactor::sync;
 
+use super::entry_group::{EntryCell, EntryGroup, GROUP_ENTRIES};
 use super::length;
 use crate::layout::checksums::{Entries, Entry, PAGE_ENTRIES, entry_index};
 
 /// Slots that a page may be in.
 pub(crate) const WAYS: usize = 8;
 /// Memory of a page with its share of the index.
-pub(crate) const SLOT_BYTES: u64 = 8 * PAGE_ENTRIES as u64 + 64;
-/// Fewest and most sets, whatever the setting is: 113 KiB and 226 GiB.
+pub(crate) const SLOT_BYTES: u64 = size_of::<EntryGroups>() as u64 + 64;
+const _: () = assert!(SLOT_BYTES <= 5 * PAGE_ENTRIES as u64);
+/// Fewest and most sets, whatever the setting is: 67 KiB and 133 GiB.
 const SETS: (u64, u64) = (2, 1 << 22);
 
 // State of a page.
@@ -36,10 +38,7 @@ const USED: u64 = 16;
 const PIN: u64 = 1 << 8;
 const WRITE_PIN: u64 = 1 << 36;
 
-// Bits beside an entry.
-const LOCKED: u64 = 1 << 40;
-/// A task waits for the lock. Newcomers leave it to that one.
-const WANTED: u64 = 1 << 41;
+type EntryGroups = [EntryGroup; PAGE_ENTRIES.div_ceil(GROUP_ENTRIES)];
 
 /// Slots that are allocated together. They are small and close, so that finding a page seldom misses the
 /// processor's cache.
@@ -60,7 +59,7 @@ pub(crate) struct Page {
     number: sync::AtomicU64,
     state: sync::AtomicU64,
     /// Plain atomics, because they are too many for a model.
-    entries: OnceLock<Box<[AtomicU64; PAGE_ENTRIES]>>,
+    entries: OnceLock<Box<EntryGroups>>,
 }
 
 /// Page that stays in its slot.
@@ -167,12 +166,12 @@ impl Page {
     }
 
     pub(crate) fn entry(&self, unit: u64) -> Entry {
-        Entry::from_bits(self.word(unit).load(SeqCst))
+        self.cell(unit).get()
     }
 
     /// Asks the processor to fetch a unit's entry.
     pub(crate) fn prefetch(&self, unit: u64) {
-        prefetch(NonNull::from(self.word(unit)).cast(), 1);
+        prefetch(NonNull::from(self.group(unit)).cast(), size_of::<EntryGroup>());
     }
 
     /// True if the slot has memory for entries, which it keeps.
@@ -180,16 +179,18 @@ impl Page {
         self.entries.get().is_some()
     }
 
-    fn word(&self, unit: u64) -> &AtomicU64 {
-        &self.entries.get().expect("a page in use was filled")[entry_index(unit)]
+    fn group(&self, unit: u64) -> &EntryGroup {
+        &self.entries.get().expect("a page in use was filled")[entry_index(unit) / GROUP_ENTRIES]
+    }
+
+    fn cell(&self, unit: u64) -> EntryCell<'_> {
+        self.group(unit).cell(entry_index(unit) % GROUP_ENTRIES)
     }
 
     /// Puts a page into a vacant slot.
     pub(crate) fn fill(&self, number: u64, entries: &Entries) {
-        let words = self.entries.get_or_init(|| Box::new([const { AtomicU64::new(0) }; PAGE_ENTRIES]));
-        for (word, entry) in words.iter().zip(entries) {
-            word.store(entry.to_bits(), Relaxed);
-        }
+        let groups = self.entries.get_or_init(|| Box::new(std::array::from_fn(|_| EntryGroup::default())));
+        groups.iter().zip(entries.chunks(GROUP_ENTRIES)).for_each(|(group, entries)| group.fill(entries));
         self.number.store(number, SeqCst);
         self.state.store(READY, SeqCst);
     }
@@ -249,11 +250,7 @@ impl UnitLock {
     /// Locks the units up to `end` in ascending order, which rules out a deadlock. False if one is taken, or
     /// is wanted by another and the caller has not waited.
     pub(crate) fn extend(&mut self, end: u64, has_waited: bool) -> bool {
-        let busy = if has_waited { LOCKED } else { LOCKED | WANTED };
-        let lock = |word| (word & busy == 0).then_some(word & !WANTED | LOCKED);
-        while self.units.end < end
-            && self.page.word(self.units.end).fetch_update(SeqCst, SeqCst, lock).is_ok()
-        {
+        while self.units.end < end && self.page.cell(self.units.end).try_lock(has_waited) {
             self.units.end += 1;
         }
         self.units.end == end
@@ -261,15 +258,15 @@ impl UnitLock {
 
     /// Announces that the caller waits for the next unit.
     pub(crate) fn want_next(&self) {
-        self.page.word(self.units.end).fetch_or(WANTED, SeqCst);
+        self.page.cell(self.units.end).want();
     }
 
     pub(crate) fn set(&self, unit: u64, entry: Entry) {
         assert!(self.units.contains(&unit), "only the holder of its lock changes an entry");
-        let difference = self.page.entry(unit).to_bits() ^ entry.to_bits();
+        let cell = self.page.cell(unit);
         // An entry that stays unknown may be so only because its read failed, and must not come back.
-        if difference != 0 || self.is_writing {
-            self.page.word(unit).fetch_xor(difference, SeqCst);
+        if self.is_writing || cell.get() != entry {
+            cell.set(entry);
             self.page.set_dirty();
         }
     }
@@ -281,7 +278,7 @@ impl Drop for UnitLock {
             if self.is_writing {
                 self.set(unit, self.page.entry(unit).doubted());
             }
-            self.page.word(unit).fetch_and(!LOCKED, SeqCst);
+            self.page.cell(unit).unlock();
         }
     }
 }

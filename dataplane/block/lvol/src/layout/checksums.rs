@@ -49,6 +49,17 @@ impl Entry {
         self.0
     }
 
+    /// Inverse of [`Self::state`] and [`Self::crc`]. The CRC counts only if the state has one.
+    pub(crate) fn from_parts(state: u32, crc: u32) -> Self {
+        let state = u64::from(state) << u32::BITS;
+        Self(if state & Self::PRESENT == 0 { state } else { state | u64::from(crc) })
+    }
+
+    /// The three bits beside the CRC.
+    pub(crate) fn state(self) -> u32 {
+        (self.0 >> u32::BITS) as u32
+    }
+
     pub(crate) fn crc(self) -> Option<u32> {
         u32::try_from(self.0 % Self::PRESENT).ok().filter(|_| self.0 & Self::PRESENT != 0)
     }

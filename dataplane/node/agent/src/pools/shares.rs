@@ -7,7 +7,7 @@ use basalt_lvol::{Owner, PoolClient};
 use crate::config::AgentConfig;
 
 /// Bytes of data whose checksums take one byte of memory, rounded down to leave room for the index.
-const DATA_PER_MEMORY: u64 = 500;
+const DATA_PER_MEMORY: u64 = 850;
 /// Number of pools that get the least memory in full whatever the budget is. More pools divide that sum.
 const POOLS_BEYOND_BUDGET: u64 = 8;
 
@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn checksum_memory_follows_the_capacity_within_the_budget() {
         let mut shares = Shares::new(&AgentConfig { checksum_budget: 8 * GIB, ..AgentConfig::default() });
-        assert_eq!(shares.assign_memory("small", 500 * GIB, 3), GIB);
+        assert_eq!(shares.assign_memory("small", 850 * GIB, 3), GIB);
         assert_eq!(shares.assign_memory("large", 8000 * GIB, 3), 7 * GIB / 2);
         assert_eq!(shares.assign_memory("other", 8000 * GIB, 3), 7 * GIB / 2);
         assert_eq!(shares.assign_memory("late", 8000 * GIB, 4), GIB / 4);
