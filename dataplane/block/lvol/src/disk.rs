@@ -8,7 +8,7 @@ use basalt_bdev::{
     AsyncChannel, BlockCount, BlockDevice, BlockSize, Capabilities, Completion, IoError, Lba, Operation,
     Request, zero_range,
 };
-use basalt_dma::{Buffer, Payload};
+use basalt_dma::{Buffer, BufferPool, Payload};
 use basalt_reactor::Handle;
 use futures::StreamExt;
 use futures::stream;
@@ -104,6 +104,7 @@ pub(crate) struct DiskIo {
     /// True if the device's own blocks are smaller than a unit, so that a power failure may tear one.
     pub(crate) tears_units: bool,
     channel: AsyncChannel,
+    buffers: BufferPool,
     block: BlockSize,
 }
 
@@ -121,6 +122,7 @@ impl DiskIo {
             tracked,
             tears_units,
             channel,
+            buffers: handle.buffers().clone(),
             block,
         })
     }
@@ -191,7 +193,8 @@ impl DiskIo {
         content.reserve_exact(usize::try_from(bytes).unwrap_or(0));
         for (at, count) in split_range(offset, bytes, self.transfer_bytes()) {
             let (lba, blocks) = self.range(at, count);
-            let buffer = Buffer::zeroed(usize::try_from(count).expect("a transfer fits into memory"));
+            let buffer =
+                self.buffers.take_or_allocate(usize::try_from(count).expect("a transfer fits into memory"));
             let buffer = self.channel.read(lba, blocks, buffer).await.map_err(self.fault("read"))?;
             content.extend_from_slice(&buffer);
         }
@@ -213,7 +216,8 @@ impl DiskIo {
             let start = usize::try_from(at - offset).expect("within a slice");
             let end = start + usize::try_from(count).expect("within a slice");
             let (lba, blocks) = self.range(at, count);
-            let buffer = Buffer::copy_of(&content[start..end]);
+            let mut buffer = self.buffers.take_or_allocate(end - start);
+            buffer.copy_from_slice(&content[start..end]);
             let written = self.channel.write(lba, blocks, buffer, fua).await;
             drop(written.map_err(self.fault("write"))?);
         }

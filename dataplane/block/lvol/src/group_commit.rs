@@ -61,7 +61,7 @@ impl GroupCommitLock {
 
     fn wake_all(&self) {
         self.releases.set(self.releases.get() + 1);
-        std::mem::take(&mut *self.wakers.borrow_mut()).into_iter().for_each(Waker::wake);
+        self.wakers.borrow_mut().drain(..).for_each(Waker::wake);
     }
 }
 

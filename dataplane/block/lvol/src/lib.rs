@@ -19,6 +19,7 @@
 //! Begin reading with [`Pool`] for the owner, or with `channel` for the path of a request.
 
 mod cache_label;
+mod call_queue;
 mod channel;
 mod checksums;
 mod chunk_counters;

@@ -5,18 +5,20 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use basalt_bdev::IoError;
-use futures::SinkExt;
-use futures::channel::{mpsc, oneshot};
+use smallvec::SmallVec;
 
+use crate::call_queue::{Receiver, Reply, Sender, call_queue};
 use crate::checksums::cache::Pinned;
 use crate::id::VolumeId;
 use crate::layout::checksum_log::LoggedWrite;
 use crate::layout::checksums::Entry;
 use crate::layout::{Chunk, ChunkAddress, HashedData};
 
-/// Calls that may wait for the owner, besides one for each caller. A further caller waits until there is
-/// room.
-const QUEUE: usize = 64;
+/// List with an item for each chunk or part of a request. That of a small request needs no allocation.
+pub(crate) type Few<T> = SmallVec<[T; 2]>;
+
+/// Volume, fence counter and request of a [`MetadataCall`].
+type Message = (VolumeId, u64, MetadataRequest);
 
 /// Request of a channel to the pool's owner.
 #[derive(Clone, Debug)]
@@ -106,7 +108,7 @@ pub(crate) struct MetadataCall {
     /// has moved on.
     pub(crate) fence_count: u64,
     pub(crate) request: MetadataRequest,
-    pub(crate) reply: oneshot::Sender<MetadataResult>,
+    pub(crate) reply: Reply<Message, MetadataResult>,
 }
 
 pub(crate) type MetadataResult = Result<MetadataResponse, IoError>;
@@ -131,7 +133,7 @@ pub(crate) enum MetadataResponse {
 pub(crate) struct WriteGrant {
     pub(crate) id: u64,
     /// In order.
-    pub(crate) chunks: Vec<GrantedChunk>,
+    pub(crate) chunks: Few<GrantedChunk>,
     /// True if the journal was idle, so that the write has no flush to share.
     pub(crate) is_alone: bool,
     /// True if the pool takes an intent for it.
@@ -162,20 +164,20 @@ impl GrantedChunk {
 
 /// Sends requests to a pool's owner. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct MetadataClient {
-    sender: mpsc::Sender<MetadataCall>,
-}
+pub(crate) struct MetadataClient(Arc<Sender<Message, MetadataResult>>);
 
-/// Returns a client and the owner's end of its queue.
-pub(crate) fn metadata_queue() -> (MetadataClient, mpsc::Receiver<MetadataCall>) {
-    let (sender, receiver) = mpsc::channel(QUEUE);
-    (MetadataClient { sender }, receiver)
+/// Owner's end of the queue. Dropping it closes the queue.
+pub(crate) struct MetadataCalls(Receiver<Message, MetadataResult>);
+
+pub(crate) fn metadata_queue() -> (MetadataClient, MetadataCalls) {
+    let (sender, receiver) = call_queue();
+    (MetadataClient(Arc::new(sender)), MetadataCalls(receiver))
 }
 
 impl MetadataClient {
     /// Returns whether the pool has closed the queue.
     pub(crate) fn is_closed(&self) -> bool {
-        self.sender.is_closed()
+        self.0.is_closed()
     }
 
     /// Sends a request and waits for the answer.
@@ -185,10 +187,14 @@ impl MetadataClient {
         fence_count: u64,
         request: MetadataRequest,
     ) -> MetadataResult {
-        let (reply, answer) = oneshot::channel();
-        let call = MetadataCall { volume, fence_count, request, reply };
-        let mut sender = self.sender.clone();
-        sender.send(call).await.map_err(|_| IoError::DeviceGone)?;
-        answer.await.unwrap_or(Err(IoError::DeviceGone))
+        self.0.call((volume, fence_count, request)).await.unwrap_or(Err(IoError::DeviceGone))
+    }
+}
+
+impl MetadataCalls {
+    /// Waits for the next call. `None` once the last client is gone.
+    pub(crate) async fn next(&mut self) -> Option<MetadataCall> {
+        let ((volume, fence_count, request), reply) = self.0.next().await?;
+        Some(MetadataCall { volume, fence_count, request, reply })
     }
 }

@@ -23,13 +23,14 @@ use basalt_bdev::{AsyncChannel, BlockCount, Completion, IoError, Lba, Operation,
 use basalt_dma::{Buffer, Payload};
 use basalt_reactor::Handle;
 use futures::future::{OptionFuture, join, join_all};
+use smallvec::smallvec;
 
 use crate::checksums::channel::CheckedChannel;
 use crate::checksums::checker::Checker;
 use crate::grace_period::InFlight;
 use crate::layout::HashedData;
 use crate::lazy_channels::LazyChannels;
-use crate::metadata_client::{GrantedChunk, MetadataRequest, MetadataResponse};
+use crate::metadata_client::{Few, GrantedChunk, MetadataRequest, MetadataResponse};
 use crate::split_payload::SplitPayload;
 use crate::volume_shared::{Lookup, VolumeShared};
 use discard::Clearing;
@@ -65,7 +66,7 @@ pub(crate) struct SlowPath {
     disks: LazyChannels,
     running: Cell<usize>,
     /// Requests of each task that has not begun. Tasks begin in this order.
-    batches: RefCell<VecDeque<Vec<Request>>>,
+    batches: RefCell<VecDeque<Few<Request>>>,
     done: RefCell<Vec<Completion>>,
 }
 
@@ -114,9 +115,9 @@ impl SlowPath {
         let (slow, mut batches) = (Rc::clone(this), this.batches.borrow_mut());
         match batches.back_mut().filter(|batch| this.continues(batch, &request)) {
             Some(batch) => return batch.push(request),
-            None => batches.push_back(vec![request]),
+            None => batches.push_back(smallvec![request]),
         }
-        drop(this.handle.spawn(async move {
+        this.handle.spawn_recycled(async move {
             let batch = slow.batches.borrow_mut().pop_front().unwrap_or_default();
             let merged = slow.write_merged(&batch).await;
             for request in batch {
@@ -126,7 +127,7 @@ impl SlowPath {
                 };
                 slow.done.borrow_mut().push(completion);
             }
-        }));
+        });
     }
 
     async fn run(&self, mut request: Request) -> Completion {
@@ -171,37 +172,53 @@ impl SlowPath {
         }
     }
 
+    /// Reads blocks. Those that lie apart on the disks are read side by side.
     async fn read(&self, blocks: Range<u64>, payload: &mut SplitPayload) -> Result<(), IoError> {
         let mut at = blocks.start;
         while at < blocks.end {
-            let begun = self.begin()?;
-            match self.volume.lookup(at, blocks.end - at, false) {
-                Lookup::Mapped { disk, lba, blocks } => {
-                    let channel = self.disk(disk)?;
-                    let part = payload.take(self.bytes(blocks));
-                    let is_unchecked = !self.volume.checksums.checks();
-                    let mut completion = channel.run(Request::read(0, lba, BlockCount(blocks), part)).await;
-                    if is_unchecked && completion.result.is_ok() {
-                        completion.result = self.checker.checksums().refuse_poison(&completion.payload);
-                    }
-                    payload.put_done(completion.payload);
-                    completion.result?;
-                    at += blocks;
-                }
-                Lookup::Unmapped { blocks } => {
-                    let mut part = payload.take(self.bytes(blocks));
-                    part.buffers_mut().iter_mut().for_each(|buffer| buffer.fill(0));
-                    payload.put_done(part);
-                    at += blocks;
-                }
-                Lookup::NotCached { extent } => {
-                    drop(begun);
-                    self.call(MetadataRequest::LoadExtents { extent }).await?;
-                }
-                Lookup::NeedsGrant { .. } => panic!("a read needs no grant"),
+            let (begun, mut runs) = (self.begin()?, Few::new());
+            while at < blocks.end {
+                let (place, count) = match self.volume.lookup(at, blocks.end - at, false) {
+                    Lookup::Mapped { disk, lba, blocks } => (Some((disk, lba)), blocks),
+                    Lookup::Unmapped { blocks } => (None, blocks),
+                    Lookup::NotCached { .. } => break,
+                    Lookup::NeedsGrant { .. } => panic!("a read needs no grant"),
+                };
+                runs.push((self.bytes(count), (place, count)));
+                at += count;
+            }
+            let read =
+                async |&(place, count): &_, payload: &mut _| self.read_run(place, count, payload).await;
+            payload.side_by_side(&runs, read).await?;
+            drop(begun);
+            if at < blocks.end {
+                self.call(MetadataRequest::LoadExtents { extent: self.volume.extent_of(at) }).await?;
             }
         }
         Ok(())
+    }
+
+    /// Reads neighbouring blocks of a disk, or zeroes without a place. The caller has begun.
+    async fn read_run(
+        &self,
+        place: Option<(usize, Lba)>,
+        blocks: u64,
+        payload: &mut SplitPayload,
+    ) -> Result<(), IoError> {
+        let Some((disk, lba)) = place else {
+            let mut part = payload.take(self.bytes(blocks));
+            part.buffers_mut().iter_mut().for_each(|buffer| buffer.fill(0));
+            payload.put_done(part);
+            return Ok(());
+        };
+        let (channel, is_unchecked) = (self.disk(disk)?, !self.volume.checksums.checks());
+        let part = payload.take(self.bytes(blocks));
+        let mut completion = channel.run(Request::read(0, lba, BlockCount(blocks), part)).await;
+        if is_unchecked && completion.result.is_ok() {
+            completion.result = self.checker.checksums().refuse_poison(&completion.payload);
+        }
+        payload.put_done(completion.payload);
+        completion.result
     }
 
     /// Ends the announced repairs of blocks that are about to change. True if this change is such a repair.
@@ -252,7 +269,7 @@ impl SlowPath {
         payload: &mut SplitPayload,
         fua: bool,
     ) -> Result<u64, IoError> {
-        let (mut at, mut runs) = (blocks.start, Vec::new());
+        let (mut at, mut runs) = (blocks.start, Few::new());
         while at < blocks.end
             && let Lookup::Mapped { disk, lba, blocks } = self.volume.lookup(at, blocks.end - at, true)
         {

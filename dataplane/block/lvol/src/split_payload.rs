@@ -1,10 +1,12 @@
 //! Memory of a request that runs in several parts: split along the parts, joined again at the end.
 
-use std::collections::VecDeque;
-
 use basalt_bdev::IoError;
 use basalt_dma::{Buffer, Lent, Payload};
 use futures::future::join_all;
+use smallvec::{SmallVec, smallvec};
+
+/// List that needs no allocation for a request of one part.
+type Parts<T> = SmallVec<[T; 1]>;
 
 /// Payload of which a first part is in use or done.
 pub(crate) enum SplitPayload {
@@ -14,10 +16,11 @@ pub(crate) enum SplitPayload {
         used: usize,
     },
     Buffers {
-        done: Vec<Part>,
-        rest: VecDeque<Part>,
+        done: Parts<Part>,
+        /// The next one is last.
+        rest: Parts<Part>,
         /// [`Part::continues`] of the buffers that a disk currently holds.
-        taken: Vec<bool>,
+        taken: Parts<bool>,
         scattered: bool,
     },
 }
@@ -33,14 +36,13 @@ impl SplitPayload {
     /// Wraps a payload. Nothing of it is used yet.
     pub(crate) fn of(payload: Payload) -> Self {
         let whole = |buffer| Part { buffer, continues: false };
-        let (parts, scattered) = match payload {
+        let scattered = matches!(payload, Payload::Scattered(_));
+        let rest = match payload {
             Payload::None => return Self::None,
             Payload::Lent(view) => return Self::Lent { view, used: 0 },
-            Payload::Buffer(buffer) => (vec![buffer], false),
-            Payload::Scattered(buffers) => (buffers, true),
+            owned => buffers_of(owned).into_iter().rev().map(whole).collect(),
         };
-        let rest = parts.into_iter().map(whole).collect();
-        Self::Buffers { done: Vec::new(), rest, taken: Vec::new(), scattered }
+        Self::Buffers { done: Parts::new(), rest, taken: Parts::new(), scattered }
     }
 
     /// Splits off the next bytes. Call [`Self::put_done`] with them before the next call.
@@ -54,13 +56,13 @@ impl SplitPayload {
                 Payload::Lent(part)
             }
             Self::Buffers { rest, taken, .. } => {
-                let mut chunk = Vec::new();
+                let mut chunk = Parts::new();
                 while missing > 0 {
-                    let Some(Part { mut buffer, continues }) = rest.pop_front() else {
+                    let Some(Part { mut buffer, continues }) = rest.pop() else {
                         panic!("the payload's length was checked")
                     };
                     if buffer.len() > missing {
-                        rest.push_front(Part { buffer: buffer.split_off(missing), continues: true });
+                        rest.push(Part { buffer: buffer.split_off(missing), continues: true });
                     }
                     missing -= buffer.len();
                     taken.push(continues);
@@ -68,7 +70,7 @@ impl SplitPayload {
                 }
                 match chunk.len() {
                     1 => Payload::Buffer(chunk.remove(0)),
-                    _ => Payload::Scattered(chunk),
+                    _ => Payload::Scattered(chunk.into_vec()),
                 }
             }
         }
@@ -79,12 +81,7 @@ impl SplitPayload {
         match self {
             Self::None => {}
             Self::Lent { used, .. } => *used -= payload.len(),
-            Self::Buffers { rest, taken, .. } => {
-                let parts: Vec<Part> = parts(payload, taken).collect();
-                for part in parts.into_iter().rev() {
-                    rest.push_front(part);
-                }
-            }
+            Self::Buffers { rest, taken, .. } => rest.extend(parts(payload, taken).rev()),
         }
     }
 
@@ -109,9 +106,7 @@ impl SplitPayload {
         match self {
             Self::None => {}
             Self::Lent { used, .. } => *used = position,
-            Self::Buffers { done, rest, .. } => {
-                done.drain(position..).rev().for_each(|part| rest.push_front(part))
-            }
+            Self::Buffers { done, rest, .. } => rest.extend(done.drain(position..).rev()),
         }
     }
 
@@ -131,7 +126,7 @@ impl SplitPayload {
             join_all(transfers.iter().zip(&mut shares).map(|((_, of), share)| run(of, share))).await;
         for share in shares {
             if let (Self::Buffers { done: all, .. }, Self::Buffers { done, rest, .. }) = (&mut *self, share) {
-                all.extend(done.into_iter().chain(rest));
+                all.extend(done.into_iter().chain(rest.into_iter().rev()));
             }
         }
         results.into_iter().collect()
@@ -140,8 +135,8 @@ impl SplitPayload {
     fn split_off(&mut self, bytes: u64) -> Self {
         let payload = self.take(bytes);
         let Self::Buffers { taken, .. } = self else { return Self::of(payload) };
-        let rest = parts(payload, taken).collect();
-        Self::Buffers { done: Vec::new(), rest, taken: Vec::new(), scattered: true }
+        let rest = parts(payload, taken).rev().collect();
+        Self::Buffers { done: Parts::new(), rest, taken: Parts::new(), scattered: true }
     }
 
     /// Returns the payload in its original form.
@@ -151,8 +146,8 @@ impl SplitPayload {
             Self::Lent { view, .. } => return Payload::Lent(view),
             Self::Buffers { done, rest, scattered, .. } => (done, rest, scattered),
         };
-        let mut whole: Vec<Buffer> = Vec::new();
-        for Part { buffer, continues } in done.into_iter().chain(rest) {
+        let mut whole: Parts<Buffer> = Parts::new();
+        for Part { buffer, continues } in done.into_iter().chain(rest.into_iter().rev()) {
             match whole.last_mut() {
                 Some(last) if continues => {
                     last.unsplit(buffer).expect("joined where it was split");
@@ -160,17 +155,21 @@ impl SplitPayload {
                 _ => whole.push(buffer),
             }
         }
-        if scattered { Payload::Scattered(whole) } else { Payload::Buffer(whole.remove(0)) }
+        if scattered { Payload::Scattered(whole.into_vec()) } else { Payload::Buffer(whole.remove(0)) }
+    }
+}
+
+fn buffers_of(payload: Payload) -> Parts<Buffer> {
+    match payload {
+        Payload::Buffer(buffer) => smallvec![buffer],
+        Payload::Scattered(buffers) => buffers.into(),
+        Payload::None | Payload::Lent(_) => Parts::new(),
     }
 }
 
 /// Buffers that a disk returns, with the marks that were noted when they were taken.
-fn parts(payload: Payload, taken: &mut Vec<bool>) -> impl Iterator<Item = Part> {
-    let buffers = match payload {
-        Payload::Buffer(buffer) => vec![buffer],
-        Payload::Scattered(buffers) => buffers,
-        Payload::None | Payload::Lent(_) => Vec::new(),
-    };
+fn parts(payload: Payload, taken: &mut Parts<bool>) -> impl DoubleEndedIterator<Item = Part> {
+    let buffers = buffers_of(payload);
     assert_eq!(buffers.len(), taken.len(), "a disk returns the memory that it got");
     let taken = std::mem::take(taken);
     buffers.into_iter().zip(taken).map(|(buffer, continues)| Part { buffer, continues })

@@ -48,12 +48,7 @@ impl Loan {
     /// # Panics
     /// If the last loan has not ended.
     pub fn lend(&mut self, payload: Payload, pool: &BufferPool) -> Loaned {
-        let stable = match &payload {
-            Payload::None => Some(&[][..]),
-            Payload::Buffer(buffer) => Some(&buffer[..]),
-            Payload::Lent(view) => view.still(),
-            Payload::Scattered(_) => None,
-        };
+        let stable = if payload.is_empty() { Some(&[][..]) } else { payload.still() };
         if let Some(bytes) = stable {
             return self.begin(ptr::from_ref(bytes).cast_mut(), payload, None, false);
         }

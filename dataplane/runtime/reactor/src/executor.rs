@@ -1,4 +1,6 @@
+use std::any::{Any, TypeId};
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -19,7 +21,28 @@ pub(crate) struct TaskId {
     generation: u64,
 }
 
-type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
+/// Ended tasks of one kind whose memory is kept for later ones.
+const SPARES_MAX: usize = 256;
+
+type LocalFuture = Pin<Box<dyn Body>>;
+
+/// Memory of a task's future.
+trait Body {
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()>;
+
+    /// Drops the future. Then takes the one from `next`, if that is an `Option` of the same type.
+    fn replace(self: Pin<&mut Self>, next: &mut dyn Any);
+}
+
+impl<F: Future<Output = ()> + 'static> Body for Option<F> {
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        self.as_pin_mut().map_or(Poll::Ready(()), |future| future.poll(context))
+    }
+
+    fn replace(mut self: Pin<&mut Self>, next: &mut dyn Any) {
+        self.set(next.downcast_mut::<Self>().and_then(Option::take));
+    }
+}
 
 enum Slot {
     /// The future is here, waiting to be polled.
@@ -33,10 +56,14 @@ enum Slot {
 pub(crate) struct Tasks {
     slots: Slab<Slot>,
     made: u64,
+    /// Memory of ended tasks, by the type of their future.
+    spares: BTreeMap<TypeId, Vec<(LocalFuture, Arc<TaskWaker>)>>,
 }
 
 struct TaskWaker {
     id: TaskId,
+    /// Type of the future, if the memory of the task is used again.
+    kind: Option<TypeId>,
     /// True while the task is in the ready queue.
     queued: AtomicBool,
     shared: Arc<Shared>,
@@ -55,15 +82,54 @@ impl Wake for TaskWaker {
 }
 
 impl Tasks {
-    pub(crate) fn insert(&mut self, future: LocalFuture, shared: &Arc<Shared>) -> TaskId {
+    fn insert(&mut self, future: LocalFuture, shared: &Arc<Shared>) -> TaskId {
+        self.start(future, None, shared, Arc::new)
+    }
+
+    /// Inserts a task into the memory of an ended one of its type, if there is one.
+    pub(crate) fn insert_recycled<F: Future<Output = ()> + 'static>(
+        &mut self,
+        future: F,
+        shared: &Arc<Shared>,
+    ) {
+        let (kind, mut future) = (TypeId::of::<F>(), Some(future));
+        let Some((mut body, mut spare)) = self.spares.get_mut(&kind).and_then(Vec::pop) else {
+            self.start(Box::pin(future), Some(kind), shared, Arc::new);
+            return;
+        };
+        body.as_mut().replace(&mut future);
+        self.start(body, Some(kind), shared, |waker| match Arc::get_mut(&mut spare) {
+            Some(unused) => {
+                *unused = waker;
+                spare
+            }
+            None => Arc::new(waker),
+        });
+    }
+
+    fn start(
+        &mut self,
+        future: LocalFuture,
+        kind: Option<TypeId>,
+        shared: &Arc<Shared>,
+        share: impl FnOnce(TaskWaker) -> Arc<TaskWaker>,
+    ) -> TaskId {
         self.made += 1;
         let generation = self.made;
         let entry = self.slots.vacant_entry();
         let id = TaskId { index: entry.key(), generation };
-        let waker = Arc::new(TaskWaker { id, queued: AtomicBool::new(true), shared: Arc::clone(shared) });
+        let waker = share(TaskWaker { id, kind, queued: AtomicBool::new(true), shared: Arc::clone(shared) });
         entry.insert(Slot::Parked { generation, future, waker });
         shared.make_ready(id);
         id
+    }
+
+    /// Keeps the memory of an ended task, whose future was dropped.
+    fn keep(&mut self, body: LocalFuture, waker: Arc<TaskWaker>) {
+        let spares = waker.kind.map(|kind| self.spares.entry(kind).or_default());
+        if let Some(spares) = spares.filter(|spares| spares.len() < SPARES_MAX) {
+            spares.push((body, waker));
+        }
     }
 
     /// Takes a parked task out to be polled.
@@ -124,15 +190,15 @@ pub(crate) fn run_ready(tasks: &RefCell<Tasks>, shared: &Shared) -> usize {
         task_waker.queued.swap(false, Ordering::AcqRel);
         let waker = Waker::from(Arc::clone(&task_waker));
         let polled = future.as_mut().poll(&mut Context::from_waker(&waker));
-        let ended = match polled {
-            Poll::Ready(()) => {
-                tasks.borrow_mut().slots.remove(id.index);
-                Some(future)
-            }
-            Poll::Pending => tasks.borrow_mut().park(id, future, task_waker),
-        };
-        // Dropped here, where no borrow is held: a future's drop may spawn or abort.
-        drop(ended);
+        // A future is dropped where no borrow is held: its drop may spawn or abort.
+        if polled.is_ready() {
+            tasks.borrow_mut().slots.remove(id.index);
+            future.as_mut().replace(&mut ());
+            tasks.borrow_mut().keep(future, task_waker);
+        } else {
+            let aborted = tasks.borrow_mut().park(id, future, task_waker);
+            drop(aborted);
+        }
     }
     count
 }
@@ -170,7 +236,7 @@ impl<T: 'static> Task<T> {
                 waker.wake();
             }
         };
-        let id = handle.tasks().borrow_mut().insert(Box::pin(wrapped), handle.shared());
+        let id = handle.tasks().borrow_mut().insert(Box::pin(Some(wrapped)), handle.shared());
         Self { id, handle: handle.clone(), outcome }
     }
 

@@ -147,6 +147,13 @@ impl Handle {
         task
     }
 
+    /// Like [`Self::spawn`], for the task of a request, which nobody awaits or aborts. It runs in the memory of
+    /// an earlier task of its type.
+    pub fn spawn_recycled(&self, future: impl Future<Output = ()> + 'static) {
+        self.tasks().borrow_mut().insert_recycled(future, self.shared());
+        self.local.drop_work_if_gone();
+    }
+
     /// Ends after `duration`, measured from the beginning of this turn.
     pub fn sleep(&self, duration: Duration) -> Sleep {
         self.sleep_until(self.now() + duration)

@@ -120,11 +120,11 @@ impl CheckedChannel {
 
     fn spawn(&self, mut request: Request) {
         let (checker, disk, done) = (Rc::clone(&self.checker), self.disk, Rc::clone(&self.done));
-        drop(self.checker.handle.spawn(async move {
+        self.checker.handle.spawn_recycled(async move {
             let result =
                 checker.run(disk, &mut request, Logging::in_place(checker.volume.logs_writes())).await;
             done.borrow_mut().push(request.complete(result));
-        }));
+        });
     }
 
     /// Turns the completion of a checked request into the caller's. False if a task repeats the request.

@@ -17,6 +17,10 @@ impl Doubts {
         self.pages().extend(pages);
     }
 
+    pub(crate) fn count(&self) -> u64 {
+        self.pages().len() as u64
+    }
+
     /// Reports the doubted pages among those from `first` on as unverified.
     pub(crate) fn apply(&self, first: u64, checks: &mut [PageCheck]) {
         for page in self.pages().range(first..first + checks.len() as u64) {

@@ -169,32 +169,34 @@ impl GroupValidity {
 
 /// Encodes a group as two copies of whole blocks. Takes as many records as fit, and returns their number. A
 /// flushed group without records makes the unflushed groups before it permanently valid.
+/// The memory of `bytes` is used for the result.
 pub fn encode_group(
     id: GroupId,
     validity: GroupValidity,
     records: &[JournalRecord],
     block_bytes: usize,
+    mut bytes: Vec<u8>,
 ) -> (Vec<u8>, usize) {
-    let mut body = Vec::with_capacity(GROUP_BYTES_MAX.min(records.len() * RECORD_BYTES_MAX));
+    bytes.resize(HEADER_BYTES, 0);
     let mut taken = 0_u32;
     for record in records {
-        if body.len() + RECORD_BYTES_MAX > GROUP_BYTES_MAX {
+        if bytes.len() - HEADER_BYTES + RECORD_BYTES_MAX > GROUP_BYTES_MAX {
             break;
         }
-        record.encode_into(&mut body);
+        record.encode_into(&mut bytes);
         taken += 1;
     }
-    let copy_bytes = round_up(HEADER_BYTES + body.len(), block_bytes);
-    let mut bytes = Vec::with_capacity(2 * copy_bytes);
-    for copy in 0..2 {
-        let start = bytes.len();
+    let (body_bytes, copy_bytes) = (bytes.len() - HEADER_BYTES, round_up(bytes.len(), block_bytes));
+    bytes.resize(copy_bytes, 0);
+    bytes.extend_from_within(..);
+    for (copy, bytes) in (0..).zip(bytes.chunks_mut(copy_bytes)) {
         let (cache_lifetime, disks) = validity.to_bits();
         let header = RawHeader {
             magic: MAGIC,
             checkpoint: id.checkpoint.into(),
             sequence: id.sequence.into(),
             pool: id.pool.to_bytes(),
-            bytes: U32::new(u32::try_from(body.len()).expect("bounded above")),
+            bytes: U32::new(u32::try_from(body_bytes).expect("bounded above")),
             records: taken.into(),
             copy: U32::new(copy),
             reserved: [0; 4],
@@ -202,11 +204,9 @@ pub fn encode_group(
             disks,
             checksum: U64::ZERO,
         };
-        bytes.extend_from_slice(header.as_bytes());
-        bytes.extend_from_slice(&body);
-        bytes.resize(start + copy_bytes, 0);
-        let sum = checksum(&bytes[start..]);
-        bytes[start + CHECKSUM_OFFSET..start + HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
+        bytes[..HEADER_BYTES].copy_from_slice(header.as_bytes());
+        let sum = checksum(bytes);
+        bytes[CHECKSUM_OFFSET..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
     }
     (bytes, taken as usize)
 }
@@ -338,7 +338,7 @@ mod tests {
                 cache_lifetime: 0x1234_5678_9abc_def0,
                 disks: 0x8000_0000_0000_0101,
             };
-            let (bytes, taken) = encode_group(ID, validity, &written, block);
+            let (bytes, taken) = encode_group(ID, validity, &written, block, Vec::new());
             assert_eq!(taken, 40);
             let expected = Group { validity, records: written, bytes: bytes.len() };
             assert_eq!(decode_group(&bytes, ID, block).as_ref(), Ok(&expected));
@@ -356,7 +356,7 @@ mod tests {
 
     #[test]
     fn another_group_is_not_taken_for_this_one() {
-        let (bytes, _) = encode_group(ID, GroupValidity::Always, &records(2), 512);
+        let (bytes, _) = encode_group(ID, GroupValidity::Always, &records(2), 512, Vec::new());
         for other in [
             GroupId { sequence: 16, ..ID },
             GroupId { checkpoint: 5, ..ID },
@@ -377,7 +377,7 @@ mod tests {
         let mut rest = &all[..];
         let mut read = Vec::new();
         while !rest.is_empty() {
-            let (bytes, taken) = encode_group(ID, GroupValidity::Always, rest, 4096);
+            let (bytes, taken) = encode_group(ID, GroupValidity::Always, rest, 4096, Vec::new());
             let group = decode_group(&bytes, ID, 4096).unwrap();
             assert_eq!((group.records.len(), group.bytes), (taken, bytes.len()));
             read.extend(group.records);
@@ -388,14 +388,14 @@ mod tests {
 
     #[test]
     fn a_group_may_have_no_records() {
-        let (bytes, taken) = encode_group(ID, GroupValidity::Always, &[], 512);
+        let (bytes, taken) = encode_group(ID, GroupValidity::Always, &[], 512, Vec::new());
         let expected = Group { validity: GroupValidity::Always, records: Vec::new(), bytes: 1024 };
         assert_eq!((decode_group(&bytes, ID, 512), taken), (Ok(expected), 0));
     }
 
     #[test]
     fn a_torn_group_is_no_group() {
-        let (bytes, _) = encode_group(ID, GroupValidity::Always, &records(30), 512);
+        let (bytes, _) = encode_group(ID, GroupValidity::Always, &records(30), 512, Vec::new());
         let first = bytes.len() / 2;
         for sectors in 0..bytes.len() / 512 {
             let mut torn = bytes.clone();

@@ -154,9 +154,15 @@ impl Inner {
         let covered = Covered(coverage);
         // The start of the log, or of the volume's checksums, covers it otherwise.
         let has_work = self.shared.checksums.is_logging.load(SeqCst) && self.records_checksums(id);
-        if has_work && !covered.0.is_covered.get() && !planted!("lvol-replica-not-covered") {
+        let has_work = has_work && !covered.0.is_covered.get() && !planted!("lvol-replica-not-covered");
+        if has_work {
             self.check_writable()?;
+        }
+        let may_have_intents = self.state.borrow().checkpoints.superblock().allows_intents;
+        if has_work || (may_have_intents && !covered.0.is_covered.get()) {
             self.drain_writes().await;
+        }
+        if has_work {
             let regions = self.regions_of(id).await;
             let is_exposed = |region: u64| {
                 self.exposed.borrow().touches(region * REGION_UNITS..(region + 1) * REGION_UNITS)

@@ -69,6 +69,7 @@ impl Pool {
         mut image: MetadataImage,
         shortened: BTreeSet<VolumeId>,
     ) -> Result<Self, ImportError> {
+        image.poison_unreadable().await;
         let (needs_checkpoint, is_converted) = (image.needs_checkpoint(), image.convert());
         let pool = assemble(image, handle);
         pool.inner.start_log().await;

@@ -206,9 +206,9 @@ impl MetadataImage {
             find("journal", explanation.into(), Remedy::AcceptLoss);
         }
         for (volume, _) in &self.replay.intents.unreadable {
-            let explanation = "the data of one of its last writes cannot be read, so the pool is read-only. Accepting the loss gives \
-                               that write up on this replica";
-            find(&format!("volume {volume}"), explanation.into(), Remedy::AcceptLoss);
+            let explanation = "the data of one of its last writes cannot be read. The next import marks those blocks as bad, and \
+                               the volume's other replicas then repair them";
+            find(&format!("volume {volume}"), explanation.into(), Remedy::Rewrite);
         }
         let groups = match self.replay.single_copy_groups {
             0 => None,

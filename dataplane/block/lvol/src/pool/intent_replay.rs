@@ -5,20 +5,24 @@ use std::collections::BTreeMap;
 use basalt_bdev::IoError;
 use basalt_clock::{mark, planted};
 
+use super::metadata_image::MetadataImage;
 use super::{State, Volume};
+use crate::checksums::{Checksums, length};
 use crate::disk::DiskIo;
 use crate::error::{DiskFault, FaultCause};
+use crate::extent_map::NotCounted;
 use crate::id::VolumeId;
-use crate::layout::{CHUNKS, HashedData, JournalRecord, ones};
+use crate::layout::{CHUNKS, DamageReason, HashedData, JournalRecord, ones};
+use crate::metadata_client::GrantedChunk;
 
 /// Intents without a later record, by what their data shows.
 #[derive(Default)]
 pub(super) struct CheckedIntents {
-    /// Intents whose data is there.
+    /// Intents whose data is there, or may be.
     pub(super) applied: Vec<JournalRecord>,
     /// Intents with other data: their writes never ended, or the data has rotted.
     pub(super) dropped: Vec<JournalRecord>,
-    /// Volume and data of the intents whose data cannot be read.
+    /// Volume and data of the applied intents whose data cannot be read.
     pub(super) unreadable: Vec<(VolumeId, HashedData)>,
 }
 
@@ -48,12 +52,37 @@ pub(super) async fn check_intents(
                 checked.dropped.push(*record);
             }
             Err(fault) if matches!(fault.source, FaultCause::Io(IoError::Medium)) => {
+                checked.applied.push(*record);
                 checked.unreadable.push((record.volume, expected));
             }
             Err(fault) => return Err(fault),
         }
     }
     Ok(checked)
+}
+
+impl MetadataImage {
+    /// Overwrites the unreadable data of intents with poison, so that their replicas are repaired from others.
+    /// The data is unchecked, and a later read may succeed, so a volume is isolated where that fails. The pool
+    /// is read-only then, so that the next import still finds the intent.
+    pub(super) async fn poison_unreadable(&mut self) {
+        for (id, data) in std::mem::take(&mut self.replay.intents.unreadable) {
+            let mut poison = vec![0; length(data.bytes)];
+            Checksums::new(self.superblock.pool).poison(&mut poison);
+            if let Some(lead) = self.present[0].as_ref().filter(|_| self.read_only().is_none())
+                && lead.io.write_durably(data.offset, &poison).await.is_ok()
+            {
+                continue;
+            }
+            self.loader.unreadable.set(true);
+            let volume = self.volumes.iter_mut().find(|volume| volume.directory.volume == id);
+            let loaded =
+                volume.map(|volume| std::mem::replace(&mut volume.loaded, Err(DamageReason::Unreadable)));
+            if let Some(Ok(data)) = loaded {
+                data.map.release(&mut NotCounted);
+            }
+        }
+    }
 }
 
 impl State {
@@ -64,13 +93,10 @@ impl State {
         for record in intents.dropped.iter().filter(|_| !planted!("lvol-dropped-intent-trusted")) {
             let Some(data) = self.volumes.get(&record.volume).and_then(Volume::data) else { continue };
             let (Some(device), (now, _)) = (&data.device, data.map.get(record.extent)) else { continue };
-            for (chunk, (now, intended)) in
-                (record.extent * CHUNKS as u64..).zip(now.0.iter().zip(record.chunks.0))
-            {
-                let kept = if now.source() == intended.source() { now.own() } else { 0 };
-                let units =
-                    ones(intended.own() & !kept).map(|unit| unit as u64).filter(|unit| *unit < chunk_units);
-                device.shared().doubts.add(units.map(|unit| chunk * chunk_units + unit));
+            for (chunk, (before, after)) in now.0.into_iter().zip(record.chunks.0).enumerate() {
+                let first = (record.extent * CHUNKS as u64 + chunk as u64) * chunk_units;
+                let units = ones(GrantedChunk { chunk, before, after }.missing()).map(|unit| unit as u64);
+                device.shared().doubts.add(units.filter(|unit| *unit < chunk_units).map(|unit| first + unit));
             }
         }
     }

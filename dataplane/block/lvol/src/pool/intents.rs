@@ -49,7 +49,7 @@ impl Inner {
         state.intents.queue(grant, data);
         state.journal.count_unrecorded();
         if !std::mem::replace(&mut state.intents.has_writer, true) {
-            drop(self.handle.spawn(Rc::clone(self).write_intents()));
+            self.handle.spawn_recycled(Rc::clone(self).write_intents());
         }
     }
 
@@ -74,11 +74,8 @@ impl Inner {
             reply(call, Ok(MetadataResponse::Done));
         }
         if !std::mem::replace(&mut state.intents.has_confirmer, true) {
-            drop(self.handle.spawn(confirm_when_idle(
-                Rc::downgrade(self),
-                self.handle.clone(),
-                state.journal.last(),
-            )));
+            let (pool, handle) = (Rc::downgrade(self), self.handle.clone());
+            self.handle.spawn_recycled(confirm_when_idle(pool, handle, state.journal.last()));
         }
     }
 
@@ -93,11 +90,8 @@ impl Inner {
         }
     }
 
-    /// Waits until all intents are confirmed that writes so far may have.
+    /// Waits until the intents of all writes that have ended are confirmed.
     pub(super) async fn confirm_intents(self: &Rc<Self>) -> Result<(), ReadOnlyReason> {
-        if self.state.borrow().checkpoints.superblock().allows_intents {
-            self.drain_writes().await;
-        }
         if self.state.borrow().intents.oldest_unconfirmed().is_some() {
             self.commit_map_changes(Until::Durable).await?;
         }
@@ -127,7 +121,7 @@ impl Inner {
         let (volume, extent, chunks) = (open.volume, open.extent, data.map.get(open.extent).0);
         state.journal.append(JournalRecord { volume, extent, chunks, intent: None });
         state.space.defer(
-            std::mem::take(&mut open.allocated),
+            std::mem::take(&mut open.allocated).into_vec(),
             state.journal.last(),
             &self.shared.grace_periods,
         );

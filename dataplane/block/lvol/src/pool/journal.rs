@@ -47,6 +47,8 @@ use crate::layout::{GroupId, GroupValidity, JournalRecord, encode_group};
 
 /// Dirty pages at which a checkpoint starts on its own. Bounds the memory that it needs.
 const DIRTY_MAX: usize = 8192;
+/// Most records whose memory is kept for the next commit.
+const SPARE_RECORDS_MAX: usize = 256;
 
 /// Result of an attempt to write a group.
 enum Attempt {
@@ -165,14 +167,18 @@ impl Inner {
     async fn write_group(self: &Rc<Self>, until: Until) -> Result<Attempt, ReadOnlyReason> {
         // Intents that are still being written belong to a commit whose future was dropped.
         self.finish_intents(false);
-        let (records, last_change, durable) = {
+        let (mut records, last_change, durable) = {
             let mut state = self.state.borrow_mut();
             let for_intents = state.intents.need_durable_group() && !planted!("lvol-confirmation-cached");
-            let mut records = state.journal.pending();
+            let mut records = std::mem::take(&mut state.journal.spare_records);
+            records.extend(state.journal.pending());
             state.take_intents(&mut records);
             (records, state.journal.last(), until == Until::Durable || !self.shared.volatile || for_intents)
         };
         let written = self.write_records(&records, durable).await;
+        records.clear();
+        records.shrink_to(SPARE_RECORDS_MAX);
+        self.state.borrow_mut().journal.spare_records = records;
         self.finish_intents(matches!(written, Ok(Attempt::Done)));
         match written {
             Ok(Attempt::Done) => {
@@ -202,7 +208,8 @@ impl Inner {
         let mut rest = records;
         loop {
             let (id, offset, room) = self.next_group();
-            let (bytes, taken) = encode_group(id, validity, rest, block);
+            let spare = std::mem::take(&mut self.state.borrow_mut().journal.spare_bytes);
+            let (bytes, taken) = encode_group(id, validity, rest, block, spare);
             if bytes.len() as u64 > room {
                 return Ok(Attempt::Full);
             }
@@ -217,6 +224,7 @@ impl Inner {
                 self.state.borrow_mut().journal.require_flush();
             }
             self.state.borrow_mut().journal.note_group(bytes.len() as u64, validity);
+            self.state.borrow_mut().journal.spare_bytes = bytes;
             if rest.is_empty() {
                 return Ok(Attempt::Done);
             }

@@ -106,7 +106,6 @@ impl MetadataImage {
         if !planted!("lvol-journal-not-replayed") {
             image.apply_journal();
         }
-        image.isolate_unreadable();
         image.check_references();
         Ok(image)
     }
@@ -126,18 +125,6 @@ impl MetadataImage {
             data.set(record.extent, &record.chunks, &mut NotCounted);
             data.touch();
             data.disks = data.map.disks();
-        }
-    }
-
-    /// Isolates the volumes with an intent whose data cannot be read. The pool is read-only then, so that a
-    /// later import still finds the intent.
-    fn isolate_unreadable(&mut self) {
-        let is_hit = |id| self.replay.intents.unreadable.iter().any(|(volume, _)| *volume == id);
-        for volume in self.volumes.iter_mut().filter(|volume| is_hit(volume.directory.volume)) {
-            self.loader.unreadable.set(true);
-            if let Ok(data) = std::mem::replace(&mut volume.loaded, Err(DamageReason::Unreadable)) {
-                data.map.release(&mut NotCounted);
-            }
         }
     }
 

@@ -5,33 +5,28 @@ use std::sync::atomic::Ordering;
 
 use basalt_bdev::IoError;
 use basalt_clock::{mark, planted};
-use futures::StreamExt;
-use futures::channel::mpsc;
 
 use super::state::Until;
 use super::{Inner, Volume};
 use crate::id::VolumeId;
 use crate::layout::{LEAF_EXTENTS, VOLUME_EXTENTS_MAX};
-use crate::metadata_client::{MetadataCall, MetadataRequest, MetadataResponse};
+use crate::metadata_client::{MetadataCall, MetadataCalls, MetadataRequest, MetadataResponse};
 
 /// Serves calls until the last client is gone.
-pub(super) async fn serve(inner: Weak<Inner>, mut calls: mpsc::Receiver<MetadataCall>) {
+pub(super) async fn serve(inner: Weak<Inner>, mut calls: MetadataCalls) {
     while let Some(call) = calls.next().await {
         match inner.upgrade() {
             Some(inner) => inner.handle_call(call),
             // The pool is closed. Close the queue before dropping the call, so that its client finds it
             // closed.
-            None => {
-                calls.close();
-                drop(call);
-            }
+            None => return drop((calls, call)),
         }
     }
 }
 
 /// Replies to a call. Its client may be gone.
 pub(super) fn reply(call: MetadataCall, response: Result<MetadataResponse, IoError>) {
-    drop(call.reply.send(response));
+    call.reply.send(response);
 }
 
 impl Inner {
@@ -74,10 +69,10 @@ impl Inner {
         }
         let until = if durable { Until::Durable } else { Until::Written };
         let (inner, seen) = (Rc::clone(self), self.state.borrow().journal.last());
-        drop(self.handle.spawn(async move {
+        self.handle.spawn_recycled(async move {
             let holds = inner.commit_map_changes(until).await.is_ok() && !inner.was_undone(call.volume, seen);
             reply(call, if holds { Ok(MetadataResponse::Done) } else { Err(IoError::Medium) });
-        }));
+        });
     }
 
     fn load_mapped(&self, id: VolumeId, extent: u64) -> Result<MetadataResponse, IoError> {

@@ -4,10 +4,11 @@
 //! units that the write does not touch.
 
 use basalt_clock::{mark, planted};
+use smallvec::smallvec;
 
 use super::state::Space;
 use crate::layout::{CHUNKS, Chunk, ChunkAddress, ChunkSet, Chunks, ones};
-use crate::metadata_client::{GrantedChunk, Wanted};
+use crate::metadata_client::{Few, GrantedChunk, Wanted};
 
 /// Chunks of an extent that a write must cover, or that must be written before it, to count as sequential.
 pub(super) const SEQUENTIAL_CHUNKS: u32 = 8;
@@ -27,9 +28,9 @@ pub(super) struct WritePlan {
 #[derive(Default)]
 pub(super) struct Destinations {
     /// In the order of the chunks.
-    sources: Vec<ChunkAddress>,
+    sources: Few<ChunkAddress>,
     /// Space that was allocated for them.
-    pub(super) allocated: Vec<ChunkSet>,
+    pub(super) allocated: Few<ChunkSet>,
 }
 
 impl WritePlan {
@@ -82,12 +83,12 @@ impl WritePlan {
         if set.is_none() && self.is_sequential(|| follows(space)) {
             set = space.allocate_in_new(moving, stripe);
         }
-        let allocated = match set {
-            Some(set) => vec![set],
-            None if self.moves_all => vec![space.allocate_packed(moving.count_ones(), stripe)?],
+        let allocated: Few<_> = match set {
+            Some(set) => smallvec![set],
+            None if self.moves_all => smallvec![space.allocate_packed(moving.count_ones(), stripe)?],
             None => ones(moving).map_while(|_| space.allocate_packed(1, stripe)).collect(),
         };
-        let sources: Vec<_> = allocated.iter().flat_map(|set| set.addresses()).collect();
+        let sources: Few<_> = allocated.iter().flat_map(|set| set.addresses()).collect();
         if sources.len() < moving.count_ones() as usize {
             space.release_chunks(&allocated);
             return None;
@@ -111,7 +112,7 @@ impl WritePlan {
     }
 
     /// Returns the change of each wanted chunk.
-    pub(super) fn granted(&self, destinations: &Destinations) -> Vec<GrantedChunk> {
+    pub(super) fn granted(&self, destinations: &Destinations) -> Few<GrantedChunk> {
         let mut sources = destinations.sources.iter().copied();
         let granted = (0..CHUNKS).filter(|chunk| self.wanted.chunks & 1 << chunk != 0).filter_map(|chunk| {
             let (before, untouched) = (self.chunks.0[chunk], !self.touched(chunk) & self.all_units);

@@ -17,7 +17,7 @@ use crate::checksums::length;
 use crate::layout::checksums::Entry;
 use crate::layout::{ChunkAddress, PAGE_BYTES, ones};
 use crate::metadata_client::{
-    GrantedChunk, GrantedData, MetadataRequest, MetadataResponse, Wanted, WriteGrant,
+    Few, GrantedChunk, GrantedData, MetadataRequest, MetadataResponse, Wanted, WriteGrant,
 };
 use crate::split_payload::SplitPayload;
 
@@ -199,7 +199,7 @@ impl SlowPath {
         durability: Durability,
     ) -> Result<(), IoError> {
         let mut at = blocks.start;
-        let (mut rest, mut runs) = (chunks, Vec::new());
+        let (mut rest, mut runs) = (chunks, Few::new());
         while let Some(first) = rest.first() {
             // One write for neighbouring chunks of one extent that need no fill.
             let mut count = 0;

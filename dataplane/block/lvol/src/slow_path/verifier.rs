@@ -187,7 +187,9 @@ impl Verifier {
         range: Range<u64>,
     ) -> Result<(Buffer, Vec<PageCheck>), IoError> {
         let pages = self.pages(&range)?;
-        let zeroes = (Buffer::zeroed(pages * PAGE_BYTES), vec![PageCheck::Verified(zeroes_crc()); pages]);
+        let mut data = self.0.handle.buffers().take_or_allocate(pages * PAGE_BYTES);
+        data.fill(0);
+        let zeroes = (data, vec![PageCheck::Verified(zeroes_crc()); pages]);
         self.fold(Access::Read, range, zeroes, async |checker, (data, checks), pages, units| {
             let found = checker.salvage(units, 0).await?;
             data[pages.start * PAGE_BYTES..pages.end * PAGE_BYTES].copy_from_slice(&found.0);
@@ -236,7 +238,7 @@ impl Verifier {
 
     /// Counts all suspects.
     pub async fn census(&self) -> Result<Census, IoError> {
-        let mut census = Census::default();
+        let mut census = Census { unverified: self.0.volume.doubts.count(), ..Census::default() };
         let count = |run: Range<u64>, is_bad| {
             let pages = (run.end - run.start) / UNIT_BYTES;
             if is_bad {

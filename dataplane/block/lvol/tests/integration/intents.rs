@@ -257,8 +257,10 @@ fn a_page_whose_unconfirmed_data_has_rotted_is_unverified() {
         let (verifier, zeroes) = (device(&pool, 1).verifier(&rig.handle), crc32c(&[0; 4096]));
         let expected = [PageCheck::Verified(zeroes), PageCheck::Unverified(zeroes)];
         assert_eq!(verifier.verify(2 * PAGE..4 * PAGE).await.unwrap(), expected);
+        let doubted = verifier.census().await.unwrap().unverified;
         assert_eq!(verifier.suspects(0).await.unwrap().ranges[0], 3 * PAGE..4 * PAGE);
         verifier.adopt(3 * PAGE, &[Some(zeroes)]).await.unwrap();
+        assert_eq!(verifier.census().await.unwrap().unverified, doubted - 1);
         assert_eq!(verifier.verify(3 * PAGE..4 * PAGE).await.unwrap(), [PageCheck::Verified(zeroes)]);
     });
 }
@@ -269,7 +271,9 @@ fn an_import_that_cannot_read_or_write_keeps_an_unconfirmed_write() {
         rig.write(3, 1, true).await;
         let (disk, data) = (Arc::new(FaultyDevice::new(rig.crashed())), Lba(rig.offset_of(3) / 512));
         let range = data..Lba(data.0 + 1);
-        disk.faults().inject(Fault { range, ..Fault::always(OperationKind::Read, IoError::Medium) });
+        for kind in [OperationKind::Read, OperationKind::Write] {
+            disk.faults().inject(Fault { range: range.clone(), ..Fault::always(kind, IoError::Medium) });
+        }
         let pool = rig.import(disk.clone()).await;
         assert!(!matches!(pool.volume(volume_id(1)), Some(VolumeStatus::Ready(..))));
         assert!(matches!(pool.health(), PoolHealth::ReadOnly(_)), "{:?}", pool.health());
@@ -289,24 +293,25 @@ fn an_import_that_cannot_read_or_write_keeps_an_unconfirmed_write() {
 }
 
 #[test]
-fn a_repair_gives_up_an_intent_whose_data_is_unreadable_until_it_is_overwritten() {
+fn a_sector_that_was_torn_under_an_intent_costs_only_its_page() {
     play(async |rig| {
         rig.write(3, 1, true).await;
         let (disk, data) = (Arc::new(FaultyDevice::new(rig.crashed())), Lba(rig.offset_of(3) / 512));
-        // The inspection and the repair each read it once before the zeroes are written.
         let range = data..Lba(data.0 + 1);
         disk.faults().inject(Fault {
             range,
-            count: 2,
+            count: 1,
             ..Fault::always(OperationKind::Read, IoError::Medium)
         });
-        let left = basalt_lvol::repair(&rig.handle, named_all(&[disk.clone() as _])).await.unwrap();
-        assert_eq!(left.findings, []);
+        drop(rig.import(disk.clone()).await);
+        // A restart before the repair brings no older data back.
         let pool = rig.import(disk).await;
-        assert_eq!(
-            Bytes::open(&rig.handle, &*device(&pool, 1)).read(3 * PAGE, 4096).await.unwrap(),
-            [0; 4096]
-        );
+        assert!(matches!(pool.health(), PoolHealth::Online), "{:?}", pool.health());
+        let bytes = Bytes::open(&rig.handle, &*device(&pool, 1));
+        assert_eq!(bytes.read(3 * PAGE, 4096).await.err(), Some(IoError::Medium));
+        assert_eq!(bytes.read(63 * MIB, 4096).await.unwrap(), [9; 4096]);
+        bytes.write_durably(3 * PAGE, &[2; 4096]).await.unwrap();
+        assert_eq!(bytes.read(3 * PAGE, 4096).await.unwrap(), [2; 4096]);
     });
 }
 

@@ -10,6 +10,7 @@ mod chunks;
 mod compaction;
 mod concurrent;
 mod conversion;
+mod costs;
 mod crash;
 mod damaged;
 mod epochs;

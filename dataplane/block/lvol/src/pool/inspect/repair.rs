@@ -3,14 +3,11 @@
 use basalt_reactor::Handle;
 
 use super::{Inspection, Remedy, cluster_of, inspect};
-use crate::checksums::length;
 use crate::disk::{DiskIo, PoolDisk};
 use crate::error::{DiskRefusal, ImportError, ReadOnlyReason};
-use crate::pool::metadata_image::MetadataImage;
 use crate::pool::{Inner, Pool, PoolHealth, Volume};
 
-/// Repairs a pool: rewrites damaged copies from intact ones, and accepts the loss of a damaged journal or
-/// of an intent whose data cannot be read.
+/// Repairs a pool: rewrites damaged copies from intact ones, and accepts the loss of a damaged journal.
 ///
 /// Returns the findings that are left. Writes nothing if no finding can be repaired, or the pool has features
 /// that this program does not know.
@@ -32,14 +29,6 @@ pub async fn repair(handle: &Handle, disks: Vec<PoolDisk>) -> Result<Inspection,
             io.write_superblock(&superblock).await?;
         }
     }
-    let image = MetadataImage::read(handle, cluster, disks.clone()).await?;
-    if let Some(lead) = image.present[0].as_ref().filter(|_| image.unknown_features().next().is_none()) {
-        // No map names this data. Zeroes make it readable, and the import then drops its intent.
-        for (_, data) in &image.replay.intents.unreadable {
-            lead.io.write_durably(data.offset, &vec![0; length(data.bytes)]).await?;
-        }
-    }
-    drop(image);
     let pool = Pool::import(handle, cluster, disks.clone()).await?;
     if let PoolHealth::ReadOnly(ReadOnlyReason::JournalDamaged) = pool.health() {
         pool.inner.accept_loss();

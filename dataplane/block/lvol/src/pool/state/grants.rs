@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::VolumeId;
 use crate::layout::ChunkSet;
-use crate::metadata_client::GrantedChunk;
+use crate::metadata_client::{Few, GrantedChunk};
 
 /// Grant that a channel holds.
 #[derive(Debug)]
 pub(crate) struct OpenGrant {
     pub(crate) volume: VolumeId,
     pub(crate) extent: u64,
-    pub(crate) chunks: Vec<GrantedChunk>,
+    pub(crate) chunks: Few<GrantedChunk>,
     /// Space that was allocated for the grant.
-    pub(crate) allocated: Vec<ChunkSet>,
+    pub(crate) allocated: Few<ChunkSet>,
 }
 
 #[derive(Debug, Default)]
@@ -98,7 +98,7 @@ mod tests {
     const OTHER: VolumeId = VolumeId(uuid::Uuid::from_u128(2));
 
     fn grant(volume: VolumeId, extent: u64) -> OpenGrant {
-        OpenGrant { volume, extent, chunks: Vec::new(), allocated: Vec::new() }
+        OpenGrant { volume, extent, chunks: Few::new(), allocated: Few::new() }
     }
 
     #[test]

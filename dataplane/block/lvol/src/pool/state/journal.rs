@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use smallvec::SmallVec;
+
 use crate::id::VolumeId;
 use crate::layout::{GroupValidity, JournalRecord};
 
@@ -44,6 +46,9 @@ pub(crate) struct Journal {
     pending: VecDeque<(u64, JournalRecord)>,
     /// Extents of volumes that are held, each with the change that it waits for.
     held: BTreeMap<(VolumeId, u64), u64>,
+    /// Memory of the last commit's records and of its last group, which the next ones use again.
+    pub(crate) spare_records: Vec<JournalRecord>,
+    pub(crate) spare_bytes: Vec<u8>,
 }
 
 impl Journal {
@@ -109,8 +114,8 @@ impl Journal {
     }
 
     /// Records for the next group. They stay pending until [`Self::note_written`].
-    pub(crate) fn pending(&self) -> Vec<JournalRecord> {
-        self.pending.iter().map(|(_, record)| *record).collect()
+    pub(crate) fn pending(&self) -> impl Iterator<Item = JournalRecord> {
+        self.pending.iter().map(|(_, record)| *record)
     }
 
     /// Keeps requests from writing an extent in place until the last change is written. Such a write would be
@@ -137,7 +142,7 @@ impl Journal {
     /// longer held.
     ///
     /// Their records are never written afterwards: a replay would apply them over a newer checkpoint.
-    pub(crate) fn note_written(&mut self, change: u64) -> Vec<(VolumeId, u64)> {
+    pub(crate) fn note_written(&mut self, change: u64) -> SmallVec<[(VolumeId, u64); 32]> {
         assert!(change <= self.last, "a change is made before it is written");
         self.written = self.written.max(change);
         self.pending.retain(|(number, _)| *number > change);
@@ -187,16 +192,16 @@ mod tests {
     #[test]
     fn an_extent_is_held_until_its_last_change_is_written() {
         let mut journal = changed(&[7, 8, 7]);
-        assert_eq!(journal.note_written(2), [(VOLUME, 8)]);
+        assert_eq!(journal.note_written(2)[..], [(VOLUME, 8)]);
         assert!(journal.holds(VOLUME, 7) && !journal.holds(VOLUME, 8));
-        assert_eq!(journal.note_written(3), [(VOLUME, 7)]);
+        assert_eq!(journal.note_written(3)[..], [(VOLUME, 7)]);
     }
 
     #[test]
     fn a_record_that_a_checkpoint_has_is_not_written_again() {
         let mut journal = changed(&[7, 8]);
         journal.note_written(1);
-        assert_eq!(journal.pending().iter().map(|record| record.extent).collect::<Vec<_>>(), [8]);
+        assert_eq!(journal.pending().map(|record| record.extent).collect::<Vec<_>>(), [8]);
     }
 
     #[test]
