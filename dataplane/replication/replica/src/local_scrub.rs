@@ -17,7 +17,7 @@ use basalt_replica_wire::{
     Call, CallError, Digest, Link, PageCheck, PageHash, PageOutcome, PageSources, Reply, ScrubCall, Scrubbed,
     Suspects, VoteResult, judge, next_mapped, repair_pages, winning_copy,
 };
-use futures::future::join_all;
+use futures::future::{join, join_all};
 
 use crate::changes::changes;
 use crate::hashes::failed;
@@ -120,16 +120,25 @@ impl LocalScrub {
         Self { has_optional_holders, ..self }
     }
 
-    /// Lists the next mapped ranges.
+    /// Lists the next mapped ranges, without those that the copy shares with the local volume or snapshot
+    /// `except`.
     ///
     /// # Errors
-    /// The volume is gone.
-    pub async fn mapped(&self, from: u64) -> Result<Suspects, CallError> {
-        let mapped = async |range| match changes(&self.handle, &self.pool, &self.volume, None, range).await? {
-            Reply::Changes(ranges) => Ok(ranges),
-            _ => Err(wrong_reply()),
+    /// One of the two is gone.
+    pub async fn mapped(&self, from: u64, except: Option<VolumeId>) -> Result<Suspects, CallError> {
+        let differing =
+            async |since, range| match changes(&self.handle, &self.pool, &self.volume, since, range).await? {
+                Reply::Changes(ranges) => Ok(ranges),
+                _ => Err(wrong_reply()),
+            };
+        let unshared = async |range: Range<u64>| {
+            let mapped = differing(None, range.clone()).await?;
+            if except.is_none() || mapped.is_empty() {
+                return Ok(mapped);
+            }
+            Ok(intersection(&mapped, &differing(except, range).await?))
         };
-        next_mapped(from, self.volume.info().bytes(), mapped).await
+        next_mapped(from, self.volume.info().bytes(), unshared).await
     }
 
     /// Lists the next ranges that are unverified or bad.
@@ -172,15 +181,17 @@ impl LocalScrub {
     /// Verifies a range here and on the holders. One whose pool has failed is left out.
     async fn examine(&self, range: Range<u64>) -> Result<Copies<'_>, CallError> {
         let asked: Vec<_> = self.holders.iter().filter(|holder| !holder.is_given_up.get()).collect();
-        let own = match asked.is_empty() {
-            true => self.verifier.verify(range.clone()).await.map(Digest::from),
-            false => self.verifier.digest(range.clone()).await,
+        let own = async {
+            match asked.is_empty() {
+                true => self.verifier.verify(range.clone()).await.map(Digest::from),
+                false => self.verifier.digest(range.clone()).await,
+            }
         };
-        let (own, mut others) = (own.map_err(refusal)?, Vec::new());
-        let call = Call::Scrub(ScrubCall::Digest(range));
+        let call = Call::Scrub(ScrubCall::Digest(range.clone()));
         let calls =
             asked.iter().map(|holder| in_time(&self.handle, self.deadline, holder.link.call(call.clone())));
-        let answers = join_all(calls).await;
+        let (own, answers) = join(own, join_all(calls)).await;
+        let (own, mut others) = (own.map_err(refusal)?, Vec::new());
         for (holder, answer) in asked.into_iter().zip(answers) {
             match answer {
                 Ok(Reply::Digest(digest))
@@ -269,6 +280,17 @@ impl fmt::Debug for LocalScrub {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LocalScrub").field("volume", &self.volume).finish_non_exhaustive()
     }
+}
+
+/// Returns the bytes that are in both of two ascending lists.
+fn intersection(ones: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
+    let parts = ones.iter().flat_map(|one| {
+        let later = others[others.partition_point(|other| other.end <= one.start)..].iter();
+        later
+            .take_while(|other| other.start < one.end)
+            .map(|other| one.start.max(other.start)..one.end.min(other.end))
+    });
+    parts.collect()
 }
 
 fn wrong_reply() -> CallError {

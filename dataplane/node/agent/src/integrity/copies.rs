@@ -77,7 +77,7 @@ impl Integrity {
         let (verifier, mut from) = (device.verifier(handle), 0);
         while from < device.info().bytes() {
             let Suspects { ranges, next } =
-                if only_suspects { local.suspects(from).await? } else { local.mapped(from).await? };
+                if only_suspects { local.suspects(from).await? } else { local.mapped(from, None).await? };
             for part in ranges.into_iter().flat_map(|range| aligned_parts(range, SCRUB_BYTES_MAX)) {
                 let damaged = damaged_pages(&verifier, part).await.map_err(failed)?;
                 if !damaged.is_empty() {

@@ -3,6 +3,7 @@
 //! Each local copy of a volume or snapshot whose policy asks for checksums has up to two tasks. One enables
 //! the checksums, and then counts the copy's bad and unverified blocks for the report (`census`). The other
 //! settles suspect blocks and runs full scrubs (`scrub`), through the mirror or on the local copy (`source`).
+//! A snapshot leaves the blocks that it shares to a newer copy (`lineage`).
 //! A replica whose mirror runs on another node has no such task. Backups and restores have their snapshot
 //! repaired first (`copies`). An idle snapshot has no task: a pass starts one when there is work.
 //!
@@ -11,6 +12,7 @@
 
 mod census;
 mod copies;
+mod lineage;
 mod scrub;
 mod source;
 
@@ -30,6 +32,7 @@ use basalt_reactor::Task;
 use basalt_replica_wire::ScrubRecord;
 
 pub(crate) use self::copies::mismatched_pages;
+use self::lineage::{Lineages, Place};
 use crate::config::{AgentConfig, DataScrubSettings};
 use crate::notify::Notify;
 use crate::replication::{Dependencies, ReplicaSpec, Replication};
@@ -90,11 +93,13 @@ struct Shared {
     settling: Slots,
     storing: Slots,
     scrubbing: Slots,
+    lineages: Lineages,
 }
 
 /// Copy of a volume or snapshot on this node, as its tasks share it.
 struct LocalCopy {
     id: VolumeId,
+    place: Place,
     shared: Rc<Shared>,
     pool: PoolClient,
     device: Arc<LogicalVolume>,
@@ -137,6 +142,7 @@ impl Integrity {
             settling: Slots::new(SETTLING_MAX),
             storing: Slots::new(STORING_MAX),
             scrubbing: Slots::new(SCRUBBING_MAX),
+            lineages: Lineages::default(),
         };
         Self {
             shared: Rc::new(shared),
@@ -209,6 +215,7 @@ impl Integrity {
         let shown = census::uncounted(record.scrub, &device);
         let copy = Rc::new(LocalCopy {
             id: volume.id,
+            place: Place::of(volume, record.created),
             shared: Rc::clone(&self.shared),
             pool: pool.clone(),
             device,
@@ -220,6 +227,7 @@ impl Integrity {
             settles_now: Cell::new(false),
             has_new_replica: Cell::new(false),
         });
+        self.shared.lineages.insert(&copy);
         let census = Some(self.shared.node.handle.spawn(census::run(Rc::clone(&copy))));
         Some(Entry {
             copy,
@@ -262,6 +270,9 @@ impl Entry {
         }
         let changes = if polls || !census::is_clean(&counted) { changes } else { self.seen.2 };
         let seen = (self.copy.record(), self.copy.device.findings().found, changes);
+        if self.seen.0.map(|record| record.last) != seen.0.map(|record| record.last) {
+            self.copy.wake_older();
+        }
         if std::mem::replace(&mut self.seen, seen) != seen {
             self.copy.census_doorbell.ring();
         }

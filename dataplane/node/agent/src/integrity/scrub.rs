@@ -26,6 +26,8 @@ const RETRY_MIN: Duration = Duration::from_millis(500);
 const FAILURES_TO_WARN: u32 = 10;
 /// Most polls between two attempts to repair lost or conflicting blocks.
 const LOST_POLLS_MAX: u32 = 8;
+/// Polls for which a requested scrub waits for newer copies whose scrubs make no progress.
+const SUCCESSOR_POLLS: u32 = 4;
 /// Instants within one interval to which the polls of all volumes are aligned, so that they share wake-ups.
 const BEATS_PER_POLL: u32 = 30;
 
@@ -49,6 +51,7 @@ pub(super) async fn run(copy: Rc<LocalCopy>, mirror: Option<Scrubber>) {
         settle_at: handle.now(),
         settle_polls: 1,
         failures: 0,
+        awaited: (Vec::new(), handle.now()),
     };
     while scrubs.settling.is_some() || scrubs.stored != scrubs.record || !is_idle(&copy) {
         let Err(error) = scrubs.advance().await else {
@@ -89,6 +92,8 @@ struct Scrubs<'a> {
     settle_polls: u32,
     /// Consecutive failures.
     failures: u32,
+    /// Records of the newer copies that a requested scrub waits for, and the time of their last change.
+    awaited: (Vec<ScrubRecord>, Instant),
 }
 
 impl Scrubs<'_> {
@@ -107,6 +112,7 @@ impl Scrubs<'_> {
         }
         self.store().await?;
         let priority = due(&self.record, &copy.spec.borrow().policy, wall_clock(self.copy));
+        let priority = priority.filter(|priority| *priority != Priority::High || !self.awaits_successors());
         let rank = priority.map(|priority| (priority, self.scrubbed_at, copy.id));
         let slot = pin!(async move {
             match rank {
@@ -128,6 +134,15 @@ impl Scrubs<'_> {
         }
         self.failures = 0;
         Ok(())
+    }
+
+    /// True while newer copies work on the same request. This one then has to read less.
+    fn awaits_successors(&mut self) -> bool {
+        let (records, now) = (self.copy.awaited_successors(), self.copy.shared.node.handle.now());
+        if records != self.awaited.0 {
+            self.awaited = (records, now);
+        }
+        !self.awaited.0.is_empty() && now < self.awaited.1 + self.copy.shared.settings.poll * SUCCESSOR_POLLS
     }
 
     async fn settle(&mut self, mut pass: Pass) -> Result<(), CallError> {
@@ -171,7 +186,8 @@ impl Scrubs<'_> {
             self.store().await?;
         }
         let mut pass = Pass { position: self.record.position, ..Pass::default() };
-        let walked = self.source()?.walk(Blocks::Mapped, &mut pass, slot).await;
+        let blocks = Blocks::Mapped(self.copy.scrubbed_successor(&self.record));
+        let walked = self.source()?.walk(blocks, &mut pass, slot).await;
         self.record.position = pass.position;
         self.record.running.repaired += pass.total.repaired;
         self.record.running.conflicts += pass.total.conflicts;
@@ -204,7 +220,9 @@ impl Scrubs<'_> {
             });
             in_time(copy, task).await?;
         }
-        self.stored = record;
+        if std::mem::replace(&mut self.stored, record).last != record.last {
+            copy.wake_older();
+        }
         Ok(())
     }
 

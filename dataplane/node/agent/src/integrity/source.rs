@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use basalt_bdev::BlockDevice;
 use basalt_device_nvmf::{RemoteReplica, dial};
+use basalt_ids::VolumeId;
 use basalt_mirror::{Scrubber, Slot};
 use basalt_replica::LocalScrub;
 use basalt_replica_wire::{CallError, Link, SCRUB_BYTES_MAX, Scrubbed, Session, Suspects};
@@ -25,7 +26,8 @@ pub(super) const ATTEMPTS_WITH_ALL: u32 = 3;
 /// Blocks that a pass visits.
 #[derive(Clone, Copy)]
 pub(super) enum Blocks {
-    Mapped,
+    /// All data, except what a snapshot shares with this other copy on the node.
+    Mapped(Option<VolumeId>),
     Suspect,
 }
 
@@ -122,9 +124,9 @@ impl<'a> Source<'a> {
 
     async fn list(&self, blocks: Blocks, from: u64) -> Result<Suspects, CallError> {
         match (&self.steps, blocks) {
-            (Steps::Mirror(mirror), Blocks::Mapped) => mirror.mapped(from).await,
+            (Steps::Mirror(mirror), Blocks::Mapped(_)) => mirror.mapped(from).await,
             (Steps::Mirror(mirror), Blocks::Suspect) => mirror.suspects(from).await,
-            (Steps::Local(local), Blocks::Mapped) => local.mapped(from).await,
+            (Steps::Local(local), Blocks::Mapped(except)) => local.mapped(from, except).await,
             (Steps::Local(local), Blocks::Suspect) => local.suspects(from).await,
         }
     }

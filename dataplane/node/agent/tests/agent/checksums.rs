@@ -182,6 +182,39 @@ fn a_scrub_resumes_after_a_stop_that_leaves_no_write_unverified() {
 }
 
 #[test]
+fn a_block_that_snapshots_share_is_scrubbed_once_by_request_and_by_schedule() {
+    for (request, interval) in [(Some(9), None), (None, Some(600))] {
+        run(8, move |handle| async move {
+            let volume = DesiredVolume { thin: true, ..wanted(1, 8 * MIB) };
+            let (node, agent) = filled(&handle, checked(volume.clone(), None), 8).await;
+            let (bytes, mut all) = (Bytes::open(&handle, &*node.device(volume_id(1))), vec![volume]);
+            let send = async |index, all: &[DesiredVolume], request| {
+                let mut volumes = Vec::from_iter(all.iter().map(|it| checked(it.clone(), request)));
+                volumes.iter_mut().for_each(|it| it.policy.scrub_interval = interval);
+                agent.apply(DesiredNode { volumes: volumes.into(), ..desired(index) }).await.unwrap();
+            };
+            for number in 2..5 {
+                handle.sleep(Duration::from_secs(20)).await;
+                all.push(DesiredVolume { size: 8 * MIB, ..snapshot(number, 1) });
+                send(number.into(), &all, None).await;
+                settled(&handle, &agent).await;
+                bytes.write(u64::from(number) * MIB, &vec![number; 1 << 16]).await.unwrap();
+            }
+            // Each of these blocks is in no newer copy.
+            for number in 2..5 {
+                rot_block(&handle, &node, &agent, number, u64::from(number) * MIB).await;
+            }
+            send(5, &all, request).await;
+            // One pass over all data takes 8 seconds.
+            handle.sleep(Duration::from_secs(interval.unwrap_or(10) + 5)).await;
+            let seen = Vec::from_iter(agent.report().volumes.into_iter().filter_map(|it| it.integrity));
+            assert!(seen.iter().all(|it| it.scrubbed_at.is_some()), "{seen:?}");
+            assert_eq!(Vec::from_iter(seen.iter().map(|it| it.bad)), [0, 1, 2, 3]);
+        });
+    }
+}
+
+#[test]
 fn the_scrub_of_a_released_volume_does_not_keep_its_pool_open() {
     run(4, |handle| async move {
         let (node, agent) = filled(&handle, checked(wanted(1, 8 * MIB), None), 8).await;

@@ -120,7 +120,7 @@ fn a_bad_page_of_a_snapshot_is_copied_as_poison_and_repaired_from_another_holder
                     holders,
                     Duration::from_secs(3),
                 )?;
-                pass.scrub(pass.mapped(0).await?.ranges[0].clone()).await
+                pass.scrub(pass.mapped(0, None).await?.ranges[0].clone()).await
             };
             assert_eq!(scrub(Vec::new()).await, Ok(Scrubbed { lost: 1, ..Scrubbed::default() }));
             let link: Rc<dyn Link> = Rc::new(copy_of(&good, 2, None).0);
