@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use basalt_calls::{Failure, FailureKind};
 use futures::FutureExt as _;
+use rustix::fs::{Advice, fadvise};
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
@@ -108,10 +109,11 @@ impl Folder {
         let Some((length, mut file)) = opened.await? else { return Ok(None) };
         let length = usize::try_from(length).ok().filter(|length| *length <= READ_BYTES_MAX);
         let mut bytes = vec![0; length.ok_or(ErrorKind::FileTooLarge)?];
+        // The steps have a buffer of their own, so that a blocked thread holds little memory.
+        let mut buffer = Vec::new();
         for part in bytes.chunks_mut(STEP_BYTES) {
             self.bandwidth.take(part.len()).await;
-            // A step has its own buffer, so that a blocked thread holds little memory.
-            let mut buffer = vec![0; part.len()];
+            buffer.resize(part.len(), 0);
             (file, buffer) = blocking(move || file.read_exact(&mut buffer).map(|()| (file, buffer))).await?;
             part.copy_from_slice(&buffer);
         }
@@ -123,21 +125,28 @@ impl Folder {
             fs::create_dir_all(folder.root.join(STAGING))?;
             File::create_new(staged)
         });
-        let mut file = created.await?;
+        let (mut file, mut buffer) = (created.await?, Vec::new());
         for part in bytes.chunks(STEP_BYTES) {
             self.bandwidth.take(part.len()).await;
-            let (buffer, is_limited) = (part.to_vec(), self.bandwidth.is_limited());
-            file = blocking(move || {
+            part.clone_into(&mut buffer);
+            let is_limited = self.bandwidth.is_limited();
+            (file, buffer) = blocking(move || {
                 file.write_all(&buffer)?;
                 // The page cache would otherwise send the whole object in one burst.
                 if is_limited {
                     file.sync_data()?;
                 }
-                Ok(file)
+                Ok((file, buffer))
             })
             .await?;
         }
-        blocking(move || file.sync_all()).await
+        blocking(move || {
+            file.sync_all()?;
+            // Nobody reads the object soon, so it gives its pages in the cache to the next (posix_fadvise(2)).
+            fadvise(&file, 0, None, Advice::DontNeed).ok();
+            Ok(())
+        })
+        .await
     }
 
     fn publish(&self, staged: &Path, path: &Path, existing: Existing) -> io::Result<bool> {

@@ -53,6 +53,9 @@ pub trait Source {
 
     /// Reads at most 4 MiB. Both ends are multiples of 64 KiB, or the end of the snapshot.
     fn read(&self, range: Range<u64>) -> Reply<'_, Data>;
+
+    /// Gives the memory of a read back, for a later one.
+    fn recycle(&self, _bytes: Vec<u8>) {}
 }
 
 /// Part of a snapshot.

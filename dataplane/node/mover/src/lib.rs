@@ -100,7 +100,7 @@ impl Attempt<'_> {
             key,
             key_id: None,
         };
-        Ok((Snapshot(reader, self.count_read), info))
+        Ok((Snapshot { reader, count: self.count_read, spare: Vec::new().into() }, info))
     }
 
     async fn restore(

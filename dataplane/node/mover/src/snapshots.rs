@@ -1,5 +1,6 @@
 //! The agent's snapshots as sources and sinks of backups.
 
+use std::cell::RefCell;
 use std::ops::Range;
 
 use basalt_agent::{AccessError, ImportWriter, SnapshotAccess, SnapshotReader};
@@ -10,8 +11,14 @@ use basalt_ids::VolumeId;
 /// Ranges in a page of changes. Their JSON takes less than 256 KiB.
 const PAGE_RANGES_MAX: usize = 4096;
 
-/// Snapshot that a backup reads, with the counter of its bytes.
-pub(crate) struct Snapshot(pub(crate) SnapshotReader, pub(crate) fn(usize));
+/// Snapshot that a backup reads.
+pub(crate) struct Snapshot {
+    pub(crate) reader: SnapshotReader,
+    /// Counter of the bytes that are read.
+    pub(crate) count: fn(usize),
+    /// Memory of earlier reads. New memory costs a page fault for each 4 KiB.
+    pub(crate) spare: RefCell<Vec<Vec<u8>>>,
+}
 
 /// Import that a restore fills, with the counter of its bytes.
 pub(crate) struct Import<'a>(pub(crate) &'a ImportWriter, pub(crate) fn(usize));
@@ -31,7 +38,7 @@ pub async fn changes(snapshots: &SnapshotAccess, call: &ChangesCall) -> Result<C
 impl Source for Snapshot {
     fn changes(&self, base: Option<VolumeId>, from: u64) -> Reply<'_, Option<Changes>> {
         Box::pin(async move {
-            match page(&self.0, base, from).await {
+            match page(&self.reader, base, from).await {
                 Err(AccessError::BaseAbsent) => Ok(None),
                 listed => listed.map(Some).map_err(failure),
             }
@@ -41,10 +48,15 @@ impl Source for Snapshot {
     fn read(&self, range: Range<u64>) -> Reply<'_, Data> {
         Box::pin(async move {
             let length = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
-            let (bytes, lost) = self.0.read(range.start, length).await.map_err(failure)?;
-            (self.1)(length);
+            let spare = self.spare.borrow_mut().pop().unwrap_or_default();
+            let (bytes, lost) = self.reader.read_into(range.start, length, spare).await.map_err(failure)?;
+            (self.count)(length);
             Ok(Data { bytes, lost })
         })
+    }
+
+    fn recycle(&self, bytes: Vec<u8>) {
+        self.spare.borrow_mut().push(bytes);
     }
 }
 

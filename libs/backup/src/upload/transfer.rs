@@ -81,6 +81,7 @@ impl Transfer<'_> {
                 for (chunk, content) in (first..).zip(bytes.chunks(CHUNK_BYTES)) {
                     packer.add(chunk, content).await;
                 }
+                self.source.recycle(bytes);
             }
         }
         if plan.skips_zeroes() {

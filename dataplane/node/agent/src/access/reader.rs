@@ -91,9 +91,23 @@ impl SnapshotReader {
     /// # Errors
     /// [`AccessError::BadBlock`]; [`AccessError::NotHere`] once the snapshot is deleted.
     pub async fn read(&self, offset: u64, bytes: usize) -> Result<(Vec<u8>, Vec<u64>), AccessError> {
+        self.read_into(offset, bytes, Vec::new()).await
+    }
+
+    /// Same as [`Self::read`], in the memory of an earlier read.
+    ///
+    /// # Errors
+    /// As for [`Self::read`].
+    pub async fn read_into(
+        &self,
+        offset: u64,
+        bytes: usize,
+        mut data: Vec<u8>,
+    ) -> Result<(Vec<u8>, Vec<u64>), AccessError> {
         check_transfer(offset, bytes, self.size)?;
         // Memory that is filled here causes no page faults on the reactor. Zeroes would be mapped lazily.
-        let (id, mut data) = (self.id, vec![u8::MAX; bytes]);
+        data.resize(bytes, u8::MAX);
+        let id = self.id;
         let read = self.access.call(move |node| async move {
             let tied = compare_unverified(&node, id, offset..offset + bytes as u64).await?;
             let mut bad = read(&node, id, offset, &mut data).await?;
