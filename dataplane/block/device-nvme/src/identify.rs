@@ -203,7 +203,7 @@ impl Format {
             },
             unique_ids: (data.nguid, data.eui64),
             read_only: data.nsattr & 1 != 0,
-            zeroes_deallocate: data.dlfeat & 0xf == identify::DLFEAT_ZEROES,
+            zeroes_deallocate: data.deallocates_to_zeroes(),
             preferred_write_blocks: if has_preference { u64::from(data.preferred[0].get()) + 1 } else { 1 },
             zone_size: None,
         }

@@ -41,6 +41,8 @@ pub struct ControllerFacts {
     pub io_queues: u16,
     /// Set if completed writes may be lost before a flush.
     pub volatile_cache: bool,
+    /// Set if FUA cost nothing when the host connected. Only Basalt's controllers give this a meaning.
+    pub writes_through: bool,
     /// Atomic write unit at power failure in blocks.
     pub atomic_blocks: u32,
     /// Most blocks of a [`FusedPair`](crate::FusedPair); none where the controller has no fused Compare and
@@ -153,6 +155,7 @@ impl Bringup {
             queue_entries_max: 2,
             io_queues: 0,
             volatile_cache: false,
+            writes_through: false,
             atomic_blocks: 1,
             compare_and_write_blocks: None,
             namespaces: Vec::new(),
@@ -299,6 +302,7 @@ impl Bringup {
             self.facts.transfer_bytes_max = pages.saturating_mul(4096).min(TRANSFER_BYTES_DEFAULT);
         }
         self.facts.volatile_cache = page.vwc & 1 != 0;
+        self.facts.writes_through = page.vendor[0] == identify::VENDOR_WRITES_THROUGH;
         self.facts.atomic_blocks = u32::from(page.awupf.get()) + 1;
         let fuses = page.fuses.get() & FUSES_COMPARE_AND_WRITE != 0;
         self.facts.compare_and_write_blocks = fuses.then(|| u32::from(page.acwu.get()) + 1);
@@ -339,7 +343,7 @@ impl Bringup {
             uuid: None,
             nguid: (page.nguid != [0; 16]).then_some(page.nguid),
             ana_group: page.anagrpid.get(),
-            deallocates_to_zeroes: page.dlfeat & 0xf == identify::DLFEAT_ZEROES,
+            deallocates_to_zeroes: page.deallocates_to_zeroes(),
         });
         Ok(Step::Descriptors(nsid))
     }

@@ -402,6 +402,7 @@ impl Controller {
             kind: self.kind,
             id: self.link.id,
             read_only: self.link.rule.read_only,
+            writes_through: self.subsystem.writes_through(),
             config: self.subsystem.config(),
             firmware: self.target.options().firmware,
             limits: self.limits,

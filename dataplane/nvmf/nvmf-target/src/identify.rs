@@ -8,7 +8,7 @@ use basalt_nvme_wire::identify::{
     DLFEAT_ZEROES, FUSES_COMPARE_AND_WRITE, IDENTIFY_LEN, IdentifyController, IdentifyNamespace,
     IndependentNamespace, LPA_EFFECTS, LPA_EXTENDED, NMIC_SHARED, NSFEAT_OPTIMAL, NSTAT_READY, NamespaceId,
     NvmController, ONCS_COMPARE, ONCS_DATASET_MANAGEMENT, ONCS_FEATURE_SELECT, ONCS_RESERVATIONS,
-    ONCS_WRITE_ZEROES, SGLS_FABRICS, VWC_ABSENT, VWC_PRESENT, blank_padded, zeroed,
+    ONCS_WRITE_ZEROES, SGLS_FABRICS, VENDOR_WRITES_THROUGH, VWC_ABSENT, VWC_PRESENT, blank_padded, zeroed,
 };
 use basalt_nvme_wire::rdma::SGLS_RDMA;
 use basalt_nvme_wire::register::VERSION_2_0;
@@ -47,6 +47,7 @@ pub(crate) struct Subject<'a> {
     pub(crate) kind: Kind,
     pub(crate) id: ControllerId,
     pub(crate) read_only: bool,
+    pub(crate) writes_through: bool,
     pub(crate) config: &'a SubsystemConfig,
     pub(crate) firmware: &'a str,
     pub(crate) limits: TransportLimits,
@@ -165,6 +166,7 @@ impl Subject<'_> {
                 | claims(Capabilities::WRITE_ZEROES, ONCS_WRITE_ZEROES),
         );
         page.vwc = if volatile_cache(self.namespaces) { VWC_PRESENT } else { VWC_ABSENT };
+        page.vendor[0] = if self.writes_through { VENDOR_WRITES_THROUGH } else { 0 };
         let atomic = self.namespaces.iter().map(|namespace| namespace.device().info().atomic_write().0);
         let atomic = u16::try_from(atomic.min().unwrap_or(1).saturating_sub(1)).unwrap_or(u16::MAX);
         page.awun = U16::new(atomic);

@@ -214,6 +214,9 @@ pub const ONCS_RESERVATIONS: u16 = 1 << 5;
 pub const SGLS_FABRICS: u32 = 1 | 1 << 20 | 1 << 21;
 /// VWC: present (bit 0); Flush with NSID FFFFFFFFh is not taken (bits 2:1 = 10b).
 pub const VWC_PRESENT: u8 = 0b101;
+/// First vendor specific byte of Basalt's controller: it takes all writes as if they had FUA, until a setting
+/// changes.
+pub const VENDOR_WRITES_THROUGH: u8 = 1;
 /// VWC: not present; Flush with NSID FFFFFFFFh is not taken.
 pub const VWC_ABSENT: u8 = 0b100;
 
@@ -290,6 +293,12 @@ pub const NMIC_SHARED: u8 = 1 << 0;
 pub const DLFEAT_ZEROES: u8 = 0b1001;
 
 impl IdentifyNamespace {
+    /// True if deallocated blocks read as zeroes, and Write Zeroes can deallocate.
+    #[must_use]
+    pub fn deallocates_to_zeroes(&self) -> bool {
+        self.dlfeat & 0xf == DLFEAT_ZEROES
+    }
+
     /// Exponent of the formatted block size in bytes.
     pub fn block_shift(&self) -> u8 {
         self.format()[2]

@@ -140,7 +140,7 @@ impl Frontend for Fuse {
             }
             read?;
             progress = Progress::Busy;
-            if let Some((operation, offset, bytes)) = block_request(&head) {
+            if let Some((operation, offset, bytes)) = block_request(&head, volume.writes_through()) {
                 volume.submit(Request { tag: head.unique, operation, offset, bytes, buffer });
             } else {
                 self.free.push(buffer);
@@ -159,22 +159,21 @@ impl AsFd for Fuse {
 
 /// Returns operation, offset and length of a message that needs the target (drivers/block/loop.c,
 /// `do_req_filebacked`).
-fn block_request(head: &Head) -> Option<(Operation, u64, u64)> {
+///
+/// A loop device has no FUA: the block layer sends a flush after such a write. With `fua` all changes are
+/// durable at once, and the first fsync gets ENOSYS, after which the kernel sends none (`fuse_fsync` in
+/// fs/fuse/file.c).
+pub(super) fn block_request(head: &Head, fua: bool) -> Option<(Operation, u64, u64)> {
     match head.opcode {
         wire::READ => Some((Operation::Read, head.offset, head.size[0].into())),
-        // A loop device has no FUA: the block layer sends a flush after such a write.
-        wire::WRITE => Some((Operation::Write { fua: false }, head.offset, head.size[0].into())),
-        wire::FSYNC => Some((Operation::Flush, 0, 0)),
+        wire::WRITE => Some((Operation::Write { fua }, head.offset, head.size[0].into())),
+        wire::FSYNC if !fua => Some((Operation::Flush, 0, 0)),
         // A loop device punches holes for discards and for zeroes alike, so a hole must read as zeroes.
         wire::FALLOCATE
             if head.fallocate_mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0 =>
         {
             let deallocate = head.fallocate_mode & libc::FALLOC_FL_PUNCH_HOLE != 0;
-            Some((
-                Operation::WriteZeroes { deallocate, fua: false },
-                head.offset,
-                zerocopy::transmute!(head.size),
-            ))
+            Some((Operation::WriteZeroes { deallocate, fua }, head.offset, zerocopy::transmute!(head.size)))
         }
         _ => None,
     }

@@ -14,7 +14,7 @@ use basalt_initiator::{Attach, Method, State};
 use basalt_nvme_wire::log::AnaState;
 use basalt_nvme_wire::{ReadWrite, Status};
 use basalt_nvmf_target::{
-    AllowedHosts, ListenerAddress, NamespaceIdentity, Nsid, SubsystemConfig, Target, TargetOptions,
+    AllowedHosts, Hosts, ListenerAddress, NamespaceIdentity, Nsid, SubsystemConfig, Target, TargetOptions,
 };
 use basalt_nvmf_tcp::{TcpTarget, TcpTargetOptions};
 use basalt_nvmf_transport::{ControllerIdRange, Nqn};
@@ -23,6 +23,8 @@ use basalt_reactor::{Progress, Reactor, ReactorOptions};
 use rustix::io::Errno;
 use uuid::Uuid;
 
+use super::fuse::block_request;
+use super::fuse_wire::{self as wire, Head};
 use super::request::{Disposition, Operation, Request};
 use super::{Volume, Wanted};
 
@@ -52,6 +54,10 @@ fn address(index: u8) -> SocketAddr {
 
 impl Scene {
     fn new(seed: u64) -> Self {
+        Self::with(seed, false)
+    }
+
+    fn with(seed: u64, write_through: bool) -> Self {
         let world = World::new(seed, WorldOptions::default());
         let nodes = [0, 1, 2].map(|index| world.add_node(address(index).ip()));
         let host = Reactor::new(Box::new(world.driver(nodes[2])), &ReactorOptions::default());
@@ -74,6 +80,7 @@ impl Scene {
         let target = Target::new(TargetOptions::default());
         let mut scene = Self { volume, host, ports: Vec::new(), target, disk, nodes, world };
         scene.restart([1; 16]);
+        scene.target.set_hosts(&nqn(), Hosts { write_through, ..AllowedHosts::Any.into() }).unwrap();
         scene.pass(Duration::from_secs(1));
         assert_eq!(scene.state().0, State::Connected);
         scene
@@ -228,6 +235,27 @@ fn requests_wait_for_the_right_namespace_and_fail_once_it_is_deleted() {
     scene.target.delete_subsystem(&nqn());
     assert_eq!(scene.run(WRITE, 0, 2), Some(Err(Errno::IO)));
     assert!(scene.state().1.contains("deleted"));
+}
+
+#[test]
+fn fuse_sends_flushes_or_forces_every_change_whatever_the_target_does_later() {
+    for write_through in [false, true] {
+        let mut scene = Scene::with(3, write_through);
+        scene.restart([1; 16]);
+        scene
+            .target
+            .set_hosts(&nqn(), Hosts { write_through: !write_through, ..AllowedHosts::Any.into() })
+            .unwrap();
+        assert_eq!(scene.run(WRITE, 0, 1), Some(Ok(1)));
+        let operations = [wire::WRITE, wire::FALLOCATE, wire::FSYNC].map(|opcode| {
+            let mut head = Head::default();
+            (head.opcode, head.fallocate_mode) = (opcode, libc::FALLOC_FL_PUNCH_HOLE);
+            block_request(&head, scene.volume.borrow().writes_through()).map(|request| request.0)
+        });
+        let (fua, flush) = (write_through, (!write_through).then_some(Operation::Flush));
+        let zeroes = Operation::WriteZeroes { deallocate: true, fua };
+        assert_eq!(operations, [Some(Operation::Write { fua }), Some(zeroes), flush]);
+    }
 }
 
 #[test]

@@ -53,6 +53,8 @@ pub(super) struct Volume {
     host: Multipath,
     rdma: Option<HostTransport>,
     read_only: bool,
+    /// True if the target wrote through at the first connection.
+    writes_through: Option<bool>,
     in_flight: Slab<Request>,
     finished: VecDeque<(Request, Result<(), Errno>)>,
     outcomes: Vec<Outcome>,
@@ -77,6 +79,7 @@ impl Volume {
             host: Multipath::new(handle, options),
             rdma,
             read_only: attach.read_only,
+            writes_through: None,
             in_flight: Slab::with_capacity(DEPTH.into()),
             finished: VecDeque::with_capacity(DEPTH.into()),
             outcomes: Vec::with_capacity(DEPTH.into()),
@@ -89,6 +92,12 @@ impl Volume {
     /// Last known size; zero before the first connection.
     pub(super) fn bytes(&self) -> u64 {
         self.geometry().map_or(0, |geometry| geometry.bytes)
+    }
+
+    /// True if FUA cost nothing at the first connection. The answer never changes afterwards, but the target's
+    /// setting may, so a write is durable only with FUA.
+    pub(super) fn writes_through(&self) -> bool {
+        self.writes_through == Some(true)
     }
 
     /// Takes a request, which comes back from [`Volume::next_finished`].
@@ -152,6 +161,7 @@ impl Volume {
     }
 
     fn observe(&mut self) {
+        self.writes_through = self.writes_through.or_else(|| Some(self.host.facts()?.writes_through));
         let state = match self.host.active() {
             Some(_) => State::Connected,
             None if self.host.is_lost() => State::Lost,

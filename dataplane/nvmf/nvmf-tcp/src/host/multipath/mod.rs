@@ -259,7 +259,8 @@ impl Multipath {
     }
 
     /// Facts of the active controller.
-    pub(super) fn facts(&self) -> Option<ControllerFacts> {
+    #[must_use]
+    pub fn facts(&self) -> Option<ControllerFacts> {
         let up = self.serving(self.active?)?;
         Some(ControllerFacts { namespaces: vec![up.namespace.clone()], ..up.controller.facts().clone() })
     }
