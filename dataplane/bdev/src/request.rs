@@ -52,6 +52,18 @@ impl Operation {
         }
     }
 
+    /// Returns the form of a write or an unmap that is durable when it completes. An unmap has no FUA, so it
+    /// becomes zeroes that may unmap.
+    #[must_use]
+    pub fn forced(self) -> Self {
+        match self {
+            Self::Write { .. } => Self::Write { fua: true },
+            Self::WriteZeroes { unmap, .. } => Self::WriteZeroes { unmap, fua: true },
+            Self::Unmap => Self::WriteZeroes { unmap: true, fua: true },
+            other => other,
+        }
+    }
+
     /// True if the operation's completion says that something is durable.
     #[must_use]
     pub fn forces(self) -> bool {

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use basalt_bdev::{BlockCount, BlockDevice, BlockSize, Capabilities, Channel, DeviceInfo, OpenError};
-use basalt_nvme_wire::identify::{
-    Cns, DLFEAT_ZEROES, IdentifyController, IdentifyNamespace, ONCS_WRITE_ZEROES,
-};
+use basalt_nvme_wire::identify::{Cns, IdentifyController, IdentifyNamespace, ONCS_WRITE_ZEROES};
 use basalt_nvmf_host::BringupError;
 use basalt_nvmf_tcp::host::Controller;
 use basalt_reactor::Handle;
@@ -44,7 +42,7 @@ impl RemoteDevice {
             .ok_or(BringupError::Nonsense { step: "Identify Namespace" })?;
         let offered = |is_offered: bool, capability| if is_offered { capability } else { Capabilities::NONE };
         let capabilities = offered(page.oncs.get() & ONCS_WRITE_ZEROES != 0, Capabilities::WRITE_ZEROES)
-            | offered(namespace.dlfeat == DLFEAT_ZEROES, Capabilities::UNMAP_ZEROES)
+            | offered(namespace.deallocates_to_zeroes(), Capabilities::UNMAP_ZEROES)
             | Capabilities::UNMAP;
         let info = DeviceInfo::new(
             &association.facts.subsystem,

@@ -129,13 +129,10 @@ impl Drop for MultipathVolume {
 impl State {
     fn begin(&mut self, mut request: Request, block: BlockSize) {
         // A deallocation has no FUA bit. Where it promises no content, a power failure may take it back.
-        if request.operation == Operation::Unmap
-            && self.host.namespace().is_some_and(|namespace| namespace.deallocates_to_zeroes)
+        if request.operation != Operation::Unmap
+            || self.host.namespace().is_some_and(|namespace| namespace.deallocates_to_zeroes)
         {
-            request.operation = Operation::WriteZeroes { unmap: true, fua: true };
-        }
-        if let Operation::Write { fua } | Operation::WriteZeroes { fua, .. } = &mut request.operation {
-            *fua = true;
+            request.operation = request.operation.forced();
         }
         let (transfer, mut rest) = Transfer::new(request, block, self.handle.buffers());
         let index = self.transfers.insert(transfer);

@@ -306,7 +306,7 @@ impl Job {
         if !(span.start | span.end).is_multiple_of(PAGE_BYTES) && self.queue.needs_witness(span) {
             Box::pin(self.vote_on_edges(span)).await?;
         }
-        let operation = if self.shared().write_through.load(SeqCst) { forced(operation) } else { operation };
+        let operation = if self.shared().write_through.load(SeqCst) { operation.forced() } else { operation };
         // An unmap has no FUA bit, so hosts that write through do not rely on it being durable.
         if !operation.forces() && operation != Operation::Unmap && !self.shared().may_cache.load(SeqCst) {
             Box::pin(self.await_cache()).await?;
@@ -497,16 +497,6 @@ impl Drop for Job {
 /// True for a request that changes data or makes it durable.
 fn is_write(operation: Operation) -> bool {
     operation.modifies() || operation == Operation::Flush
-}
-
-/// Returns the FUA form of an operation, which is durable when it completes.
-fn forced(operation: Operation) -> Operation {
-    match operation {
-        Operation::Write { .. } => Operation::Write { fua: true },
-        Operation::WriteZeroes { unmap, .. } => Operation::WriteZeroes { unmap, fua: true },
-        Operation::Unmap => Operation::WriteZeroes { unmap: true, fua: true },
-        other => other,
-    }
 }
 
 /// Bytes of a view that [`Job::share`] made.

@@ -30,7 +30,8 @@ pub(super) struct Attached {
 
 impl Initiator {
     pub(super) fn start(folder: &Path) -> Result<Rc<Self>> {
-        let (mut command, socket) = (Command::new(program("basalt-initiator")?), folder.join("initiator.sock"));
+        let (mut command, socket) =
+            (Command::new(program("basalt-initiator")?), folder.join("initiator.sock"));
         command.arg("--socket").arg(&socket).arg("--state-dir").arg(folder.join("initiator"));
         let process = spdk::start_target(&mut command, &socket)?;
         Ok(Rc::new(Self { client: Client::new(socket), runtime: Runtime::new()?, _process: process }))

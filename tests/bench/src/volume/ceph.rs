@@ -52,7 +52,7 @@ pub(super) fn check() -> Result<()> {
 impl Ceph {
     /// Starts a cluster with an image of each size.
     pub(super) fn start(parent: &Path, sizes: &[u64]) -> Result<Self> {
-        let mut ceph = Peer::new(parent)?;
+        let mut ceph = Peer::new(parent, &[("CEPH_CONF", "ceph.conf")])?;
         let id = Uuid::from_u128(1);
         let head = format!("[global]\nfsid = {id}\nmon_host = {MONITOR}\npublic_addr = 127.0.0.1");
         fs::write(

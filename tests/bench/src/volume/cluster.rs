@@ -94,7 +94,11 @@ impl Cluster {
         })
     }
 
-    fn start_with(parent: &Path, setup: Setup, prepare: fn(u8, &mut Command, &Path) -> Result<()>) -> Result<Self> {
+    fn start_with(
+        parent: &Path,
+        setup: Setup,
+        prepare: fn(u8, &mut Command, &Path) -> Result<()>,
+    ) -> Result<Self> {
         let (owned, runtime, api) = (tempfile::tempdir_in(parent)?, Runtime::new()?, free_address()?);
         let folder = owned.path().canonicalize()?;
         let member = start_member(&folder, api)?;

@@ -86,7 +86,12 @@ impl Rig {
     /// Commits the creation of a volume.
     fn request(&self, spec: VolumeSpec) -> Result<VolumeName> {
         let name: VolumeName = format!("volume-{}", self.next_number()).parse()?;
-        self.cluster.change(&[Mutation::CreateVolume { name: name.clone(), uid: None, adopt: None, spec }])?;
+        self.cluster.change(&[Mutation::CreateVolume {
+            name: name.clone(),
+            uid: None,
+            adopt: None,
+            spec,
+        }])?;
         Ok(name)
     }
 

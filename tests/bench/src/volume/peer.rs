@@ -25,13 +25,15 @@ pub(super) struct Peer {
     monitors: Vec<Process>,
     network: Namespace,
     folder: TempDir,
+    /// Variables of all commands.
+    environment: &'static [(&'static str, &'static str)],
 }
 
 impl Peer {
-    pub(super) fn new(parent: &Path) -> Result<Self> {
+    pub(super) fn new(parent: &Path, environment: &'static [(&'static str, &'static str)]) -> Result<Self> {
         let (network, folder) = (Namespace::new()?, tempfile::tempdir_in(parent)?);
         network.ip("link set lo up")?;
-        Ok(Self { servers: Vec::new(), monitors: Vec::new(), network, folder })
+        Ok(Self { servers: Vec::new(), monitors: Vec::new(), network, folder, environment })
     }
 
     pub(super) fn folder(&self) -> &Path {
@@ -76,7 +78,7 @@ impl Peer {
     pub(super) fn command(&self, line: &str) -> Command {
         let mut words = line.split(' ');
         let mut command = Command::new(words.next().unwrap_or_default());
-        command.args(words).current_dir(&self.folder).env_clear().env("CEPH_CONF", "ceph.conf");
+        command.args(words).current_dir(&self.folder).env_clear().envs(self.environment.iter().copied());
         command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command
     }

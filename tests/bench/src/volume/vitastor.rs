@@ -56,7 +56,7 @@ pub(super) fn check(tree: &Path) -> Result<()> {
 impl Vitastor {
     /// Starts a cluster with an image of each size.
     pub(super) fn start(tree: &Path, parent: &Path, sizes: &[u64], syncs: bool) -> Result<Self> {
-        let mut peer = Peer::new(parent)?;
+        let mut peer = Peer::new(parent, &[])?;
         std::os::unix::fs::symlink(tree.canonicalize()?, peer.folder().join("tree"))?;
         let config = json!({"etcd_address": ETCD, "use_rdma": false, "enable_prometheus": false});
         fs::write(peer.folder().join("vitastor.conf"), config.to_string())?;

@@ -50,8 +50,11 @@ impl Rig {
 
     /// Creates a backup target in a folder.
     fn store(&self) -> Result<StoreConfig> {
-        let mut store = StoreConfig::new(&format!("file://{}/backups", self.cluster.folder.path().display()))?;
-        if let Outcome::Probed { folder_id } = self.run_job(&self.cluster.nodes[0].name, &store, Task::Probe)? {
+        let mut store =
+            StoreConfig::new(&format!("file://{}/backups", self.cluster.folder.path().display()))?;
+        if let Outcome::Probed { folder_id } =
+            self.run_job(&self.cluster.nodes[0].name, &store, Task::Probe)?
+        {
             store.folder_id = folder_id;
         }
         Ok(store)
@@ -81,13 +84,24 @@ impl Rig {
     /// Restores a backup to one node.
     fn restore(&self, store: &StoreConfig, id: BackupId, block_size: u32) -> Result<()> {
         let (size, number) = (Bytes(VOLUME_BYTES), self.next_number());
-        let (name, volume): (SnapshotName, _) = (format!("import-{number}").parse()?, format!("restored-{number}").parse()?);
-        let request = ImportRequest { volume, spec: default_spec()?, size, block_size, data: size, key: None, base: None };
+        let (name, volume): (SnapshotName, _) =
+            (format!("import-{number}").parse()?, format!("restored-{number}").parse()?);
+        let request = ImportRequest {
+            volume,
+            spec: default_spec()?,
+            size,
+            block_size,
+            data: size,
+            key: None,
+            base: None,
+        };
         self.cluster.change(&[Mutation::ImportSnapshot { name: name.clone(), uid: None, request }])?;
         let Cluster { client, runtime, .. } = &self.cluster;
         let is_known = |import: &Snapshot| import.observed.is_some();
-        let import = until("an import", || Ok(runtime.block_on(client.get_snapshot(&name))?.filter(is_known)))?;
-        self.run_job(&import.placement.node, store, Task::Restore { id, snapshot: import.id, base: None }).map(drop)
+        let import =
+            until("an import", || Ok(runtime.block_on(client.get_snapshot(&name))?.filter(is_known)))?;
+        self.run_job(&import.placement.node, store, Task::Restore { id, snapshot: import.id, base: None })
+            .map(drop)
     }
 
     /// Compares the MiB/s of `copy`, which gives its seconds, with those of fio writing a new file.
@@ -161,7 +175,9 @@ pub(super) fn backups(rig: &Rig) -> Result<Vec<Line>> {
     let (snapshot, store) = (rig.snapshot(&volume)?, rig.store()?);
     let id = rig.back_up(&store, &snapshot)?;
     Ok(vec![
-        rig.beside_the_disk("backup: MiB/s to the bare disk", || seconds(|| rig.back_up(&store, &snapshot).map(drop)))?,
+        rig.beside_the_disk("backup: MiB/s to the bare disk", || {
+            seconds(|| rig.back_up(&store, &snapshot).map(drop))
+        })?,
         rig.beside_the_disk("backup: MiB/s of a restore, to the bare disk", || {
             seconds(|| rig.restore(&store, id, block_size))
         })?,
@@ -182,10 +198,22 @@ pub(super) fn latencies(rig: &Rig) -> Result<Vec<Line>> {
         (0..10).try_for_each(|_| rig.scatter(volume)).map(|()| snapshot)
     };
     Ok(vec![
-        rig.latency("latency: p99.9 beside a snapshot", |_| Ok(()), |volume, ()| rig.snapshot(volume).map(drop))?,
+        rig.latency(
+            "latency: p99.9 beside a snapshot",
+            |_| Ok(()),
+            |volume, ()| rig.snapshot(volume).map(drop),
+        )?,
         rig.latency("latency: p99.9 beside a scrub", |_| Ok(()), |volume, ()| rig.scrub(volume))?,
-        rig.latency("latency: p99.9 beside a rebuild", |it| rig.replicate(it, 2), |it, ()| rig.replicate(it, 3))?,
-        rig.latency("latency: p99.9 beside a backup", |it| rig.snapshot(it), |_, it| rig.back_up(&store, &it).map(drop))?,
+        rig.latency(
+            "latency: p99.9 beside a rebuild",
+            |it| rig.replicate(it, 2),
+            |it, ()| rig.replicate(it, 3),
+        )?,
+        rig.latency(
+            "latency: p99.9 beside a backup",
+            |it| rig.snapshot(it),
+            |_, it| rig.back_up(&store, &it).map(drop),
+        )?,
         rig.latency("latency: p99.9 beside compaction", scattered, compact)?,
     ])
 }

@@ -21,7 +21,8 @@ use crate::volume::cluster::Cluster;
 use crate::volume::{fio, reads};
 
 /// Percent of reads, bytes and depth of each load.
-const LOADS: [(u8, u32, u16); 5] = [(100, 4096, 32), (0, 4096, 32), (0, 4096, 1), (100, 1 << 20, 2), (0, 1 << 20, 2)];
+const LOADS: [(u8, u32, u16); 5] =
+    [(100, 4096, 32), (0, 4096, 32), (0, 4096, 1), (100, 1 << 20, 2), (0, 1 << 20, 2)];
 /// Largest command of NVMe/TCP.
 const COMMAND_BYTES_MAX: u32 = 128 << 10;
 const GENERATIONS: usize = 8;
@@ -60,7 +61,8 @@ impl Rig {
     /// Requests per second by NVMe/TCP. A large request is several commands.
     fn rate(&self, volume: &Volume, load: &Load) -> Result<f64> {
         let parts = load.bytes.div_ceil(COMMAND_BYTES_MAX);
-        let split = Load { bytes: load.bytes / parts, depth: load.depth * u16::try_from(parts)?, ..load.clone() };
+        let split =
+            Load { bytes: load.bytes / parts, depth: load.depth * u16::try_from(parts)?, ..load.clone() };
         Ok(self.load(volume, &split)?.per_second / f64::from(parts))
     }
 }
