@@ -108,14 +108,17 @@ impl Folder {
         });
         let Some((length, mut file)) = opened.await? else { return Ok(None) };
         let length = usize::try_from(length).ok().filter(|length| *length <= READ_BYTES_MAX);
-        let mut bytes = vec![0; length.ok_or(ErrorKind::FileTooLarge)?];
-        // The steps have a buffer of their own, so that a blocked thread holds little memory.
-        let mut buffer = Vec::new();
-        for part in bytes.chunks_mut(STEP_BYTES) {
-            self.bandwidth.take(part.len()).await;
-            buffer.resize(part.len(), 0);
-            (file, buffer) = blocking(move || file.read_exact(&mut buffer).map(|()| (file, buffer))).await?;
-            part.copy_from_slice(&buffer);
+        let length = length.ok_or(ErrorKind::FileTooLarge)?;
+        let mut bytes = Vec::with_capacity(length);
+        for start in (0..length).step_by(STEP_BYTES) {
+            let step = STEP_BYTES.min(length - start);
+            self.bandwidth.take(step).await;
+            (file, bytes) =
+                blocking(move || match (&file).take(step as u64).read_to_end(&mut bytes)? == step {
+                    true => Ok((file, bytes)),
+                    false => Err(ErrorKind::UnexpectedEof.into()),
+                })
+                .await?;
         }
         Ok(Some(bytes))
     }
@@ -125,6 +128,7 @@ impl Folder {
             fs::create_dir_all(folder.root.join(STAGING))?;
             File::create_new(staged)
         });
+        // The steps have a buffer of their own, so that a blocked thread holds little memory.
         let (mut file, mut buffer) = (created.await?, Vec::new());
         for part in bytes.chunks(STEP_BYTES) {
             self.bandwidth.take(part.len()).await;

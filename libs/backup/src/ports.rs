@@ -98,6 +98,11 @@ pub trait Sink {
     /// Writes at most 4 MiB of verified data.
     fn write(&self, offset: u64, bytes: Vec<u8>) -> Reply<'_, ()>;
 
+    /// Returns the memory of an earlier write, if it has kept any.
+    fn spare(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
     /// Makes a range of any length read as zeroes. Only called for an image with a base, or a mixed one.
     fn zero(&self, range: Range<u64>) -> Reply<'_, ()>;
 

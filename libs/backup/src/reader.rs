@@ -65,10 +65,14 @@ impl<'a> Reader<'a> {
         Ok(pages)
     }
 
-    /// Reads the content of chunks into one buffer.
-    pub(crate) async fn chunks(&self, pointers: &[Pointer]) -> Result<Vec<u8>> {
+    /// Reads the content of chunks into one buffer, whose memory may come from `spare`.
+    pub(crate) async fn chunks(&self, pointers: &[Pointer], spare: impl Fn() -> Vec<u8>) -> Result<Vec<u8>> {
         let mut out = Vec::new();
         let mut decode = |bytes: &[u8], pointer: &Pointer| {
+            if out.capacity() == 0 {
+                out = spare();
+                out.clear();
+            }
             out.reserve_exact(pointers.len() * CHUNK_BYTES - out.len());
             self.open(bytes, pointer).is_some_and(|bytes| pack::expand_chunk(&bytes, &mut out))
         };

@@ -112,7 +112,7 @@ async fn fetch(
         .map(|step| async move {
             let end = step.changes.last().map_or(0, |last| last.chunks.end);
             let step = without_equal_chunks(sink, size, step).await?;
-            reader.chunks(&step.pointers).await.map(|bytes| (step.changes, bytes, end))
+            reader.chunks(&step.pointers, || sink.spare()).await.map(|bytes| (step.changes, bytes, end))
         })
         .buffered(STEPS_IN_FLIGHT);
     while let Some(step) = reads.try_next().await? {

@@ -126,7 +126,7 @@ impl Attempt<'_> {
             (self.progress)(from, size);
             next = writer.verify_base(from).await.map_err(failure)?;
         }
-        let sink = Import(&writer, self.count_written);
+        let sink = Import { writer: &writer, count: self.count_written, spare: Vec::new().into() };
         basalt_backup::restore(self.store, &sink, id, base, writer.resume_at(), self.progress).await?;
         writer.seal().await.map_err(failure)?;
         tracing::info!(backup = %id, %snapshot, "a backup is restored");

@@ -10,6 +10,8 @@ use basalt_ids::VolumeId;
 
 /// Ranges in a page of changes. Their JSON takes less than 256 KiB.
 const PAGE_RANGES_MAX: usize = 4096;
+/// Buffers that a restore keeps for later steps.
+const SPARES_MAX: usize = 4;
 
 /// Snapshot that a backup reads.
 pub(crate) struct Snapshot {
@@ -20,8 +22,14 @@ pub(crate) struct Snapshot {
     pub(crate) spare: RefCell<Vec<Vec<u8>>>,
 }
 
-/// Import that a restore fills, with the counter of its bytes.
-pub(crate) struct Import<'a>(pub(crate) &'a ImportWriter, pub(crate) fn(usize));
+/// Import that a restore fills.
+pub(crate) struct Import<'a> {
+    pub(crate) writer: &'a ImportWriter,
+    /// Counter of the bytes that are written.
+    pub(crate) count: fn(usize),
+    /// Memory of earlier writes.
+    pub(crate) spare: RefCell<Vec<Vec<u8>>>,
+}
 
 /// Answers a call for changed ranges.
 ///
@@ -62,40 +70,48 @@ impl Source for Snapshot {
 
 impl Sink for Import<'_> {
     fn damage(&self) -> Reply<'_, Vec<Range<u64>>> {
-        Box::pin(async move { self.0.damage().await.map_err(failure) })
+        Box::pin(async move { self.writer.damage().await.map_err(failure) })
     }
 
     fn read_back(&self, range: Range<u64>) -> Reply<'_, Option<Data>> {
         Box::pin(async move {
             let length = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
-            let (bytes, lost) = self.0.read(range.start, length).await.map_err(failure)?;
+            let (bytes, lost) = self.writer.read(range.start, length).await.map_err(failure)?;
             Ok(Some(Data { bytes, lost }))
         })
     }
 
     fn is_mixed(&self) -> bool {
-        self.0.is_mixed()
+        self.writer.is_mixed()
     }
 
     fn poison(&self, hole: Range<u64>) -> Reply<'_, ()> {
-        Box::pin(async move { self.0.poison(hole).await.map_err(failure) })
+        Box::pin(async move { self.writer.poison(hole).await.map_err(failure) })
     }
 
     fn write(&self, offset: u64, bytes: Vec<u8>) -> Reply<'_, ()> {
         Box::pin(async move {
             let length = bytes.len();
-            self.0.write(offset, bytes).await.map_err(failure)?;
-            (self.1)(length);
+            let written = self.writer.write(offset, bytes).await.map_err(failure)?;
+            let mut spare = self.spare.borrow_mut();
+            // A step with several writes gives back more buffers than it has taken.
+            spare.truncate(SPARES_MAX - 1);
+            spare.push(written);
+            (self.count)(length);
             Ok(())
         })
     }
 
+    fn spare(&self) -> Vec<u8> {
+        self.spare.borrow_mut().pop().unwrap_or_default()
+    }
+
     fn zero(&self, range: Range<u64>) -> Reply<'_, ()> {
-        Box::pin(async move { self.0.zero(range).await.map_err(failure) })
+        Box::pin(async move { self.writer.zero(range).await.map_err(failure) })
     }
 
     fn checkpoint(&self, offset: u64) -> Reply<'_, ()> {
-        Box::pin(async move { self.0.save(offset).await.map_err(failure) })
+        Box::pin(async move { self.writer.save(offset).await.map_err(failure) })
     }
 }
 

@@ -22,10 +22,12 @@ pub(super) fn run(file: &Path, load: &Load, synchronous: bool) -> Result<Figures
     Ok(measure(&mut command, load)?.0)
 }
 
-/// Loads a block device, from the hosts' core.
+/// Loads a block device, from the hosts' core. It asks for each write to be durable, as a database does.
 pub(super) fn run_on_device(device: &Path, load: &Load) -> Result<Figures> {
     let mut command = Command::new("fio");
-    command.args(["--name=bench", "--ioengine=io_uring", "--direct=1", "--filename"]).arg(device);
+    command
+        .args(["--name=bench", "--ioengine=io_uring", "--direct=1", "--sync=dsync", "--filename"])
+        .arg(device);
     Ok(measure(command.arg(format!("--cpus_allowed={LOAD_CORE}")), load)?.0)
 }
 

@@ -57,6 +57,10 @@ impl Pool {
         // A pool that stays read-only keeps the groups, so their volumes stay isolated. So does one that was
         // given an old copy of a member, because nobody has given the real one up.
         let mut shortened = std::mem::take(&mut image.replay.undecided);
+        if image.stale_disks().is_empty() {
+            // A failure here makes the pool read-only too.
+            image.poison_unreadable().await;
+        }
         if image.read_only().is_some() || !image.stale_disks().is_empty() {
             image.replay.undecided = std::mem::take(&mut shortened);
         }

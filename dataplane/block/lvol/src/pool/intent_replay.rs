@@ -11,7 +11,8 @@ use crate::checksums::{Checksums, length};
 use crate::disk::DiskIo;
 use crate::error::{DiskFault, FaultCause};
 use crate::extent_map::NotCounted;
-use crate::id::VolumeId;
+use crate::id::{PoolId, VolumeId};
+use crate::layout::checksums::SECTOR_BYTES;
 use crate::layout::{CHUNKS, DamageReason, HashedData, JournalRecord, ones};
 use crate::metadata_client::GrantedChunk;
 
@@ -26,10 +27,13 @@ pub(super) struct CheckedIntents {
     pub(super) unreadable: Vec<(VolumeId, HashedData)>,
 }
 
-/// Checks the last record of each extent, if that is an intent.
+/// Checks the last record of each extent, if that is an intent. In a damaged journal none counts as
+/// unreadable: a lost group may have given its chunks to another volume.
 pub(super) async fn check_intents(
     lead: &DiskIo,
+    pool: PoolId,
     records: impl Iterator<Item = &JournalRecord>,
+    is_damaged: bool,
 ) -> Result<CheckedIntents, DiskFault> {
     let (mut last, mut checked) = (BTreeMap::new(), CheckedIntents::default());
     for record in records {
@@ -39,26 +43,36 @@ pub(super) async fn check_intents(
         };
     }
     for (record, expected) in last.into_values() {
-        match lead.read(expected.offset, expected.bytes).await {
+        let is_unreadable = match lead.read(expected.offset, expected.bytes).await {
             Ok(found)
                 if HashedData::of(expected.offset, &found) == expected
                     || planted!("lvol-intent-believed") =>
             {
                 mark!("member-intent-applied");
                 checked.applied.push(*record);
+                continue;
             }
-            Ok(_) => {
-                mark!("member-intent-dropped");
-                checked.dropped.push(*record);
-            }
-            Err(fault) if matches!(fault.source, FaultCause::Io(IoError::Medium)) => {
-                checked.applied.push(*record);
-                checked.unreadable.push((record.volume, expected));
-            }
+            Ok(found) => found.as_chunks().0.contains(&poison_of(pool, expected)),
+            Err(fault) if matches!(fault.source, FaultCause::Io(IoError::Medium)) => true,
             Err(fault) => return Err(fault),
+        };
+        if is_unreadable && !is_damaged {
+            checked.applied.push(*record);
+            checked.unreadable.push((record.volume, expected));
+        } else {
+            mark!("member-intent-dropped");
+            checked.dropped.push(*record);
         }
     }
     Ok(checked)
+}
+
+/// Returns a sector of poison that names an intent. An import that is cut short leaves it to the next.
+fn poison_of(pool: PoolId, data: HashedData) -> [u8; SECTOR_BYTES] {
+    let mut sector = [0; SECTOR_BYTES];
+    Checksums::new(pool).poison(&mut sector);
+    sector[SECTOR_BYTES - 8..].copy_from_slice(&data.hash.to_le_bytes());
+    sector
 }
 
 impl MetadataImage {
@@ -67,8 +81,7 @@ impl MetadataImage {
     /// is read-only then, so that the next import still finds the intent.
     pub(super) async fn poison_unreadable(&mut self) {
         for (id, data) in std::mem::take(&mut self.replay.intents.unreadable) {
-            let mut poison = vec![0; length(data.bytes)];
-            Checksums::new(self.superblock.pool).poison(&mut poison);
+            let poison = poison_of(self.superblock.pool, data).repeat(length(data.bytes) / SECTOR_BYTES);
             if let Some(lead) = self.present[0].as_ref().filter(|_| self.read_only().is_none())
                 && lead.io.write_durably(data.offset, &poison).await.is_ok()
             {

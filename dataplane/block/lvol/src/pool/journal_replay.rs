@@ -88,7 +88,7 @@ pub(super) async fn read_journals(
     }
     let single_copy_groups = copies.iter().take(count).filter(|intact| **intact < 2).count();
     let of = |count| groups[..count].iter().flat_map(|group: &Group| &group.records);
-    let intents = check_intents(lead, of(count)).await?;
+    let intents = check_intents(lead, superblock.pool, of(count), damaged).await?;
     let changes = |count| of(count).filter(|record| record.intent.is_none());
     let durable_records = changes(flushed).count();
     let mut records: Vec<_> = changes(count).chain(&intents.applied).copied().collect();

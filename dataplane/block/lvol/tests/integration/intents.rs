@@ -303,8 +303,13 @@ fn a_sector_that_was_torn_under_an_intent_costs_only_its_page() {
             count: 1,
             ..Fault::always(OperationKind::Read, IoError::Medium)
         });
+        // Neither a failed checkpoint nor a restart before the repair brings the older data back.
+        let metadata = Lba(0)..Lba(rig.offset_of(63 * EXTENT).min(rig.offset_of(3)) / 512);
+        disk.faults()
+            .inject(Fault { range: metadata, ..Fault::always(OperationKind::Write, IoError::Medium) });
+        assert!(matches!(rig.import(disk.clone()).await.health(), PoolHealth::ReadOnly(_)));
+        disk.faults().clear();
         drop(rig.import(disk.clone()).await);
-        // A restart before the repair brings no older data back.
         let pool = rig.import(disk).await;
         assert!(matches!(pool.health(), PoolHealth::Online), "{:?}", pool.health());
         let bytes = Bytes::open(&rig.handle, &*device(&pool, 1));

@@ -116,12 +116,13 @@ impl ImportWriter {
         read.await
     }
 
-    /// Writes data as it is to be stored: ciphertext, if the import has a key.
+    /// Writes data as it is to be stored: ciphertext, if the import has a key. Gives its memory back.
     ///
     /// # Errors
     /// [`AccessError::PoolFull`] once the pool is more than 90 % full.
-    pub async fn write(&self, offset: u64, data: Vec<u8>) -> Result<(), AccessError> {
-        self.send(Step::Write(offset, data)).await
+    pub async fn write(&self, offset: u64, data: Vec<u8>) -> Result<Vec<u8>, AccessError> {
+        let done = self.send_and_return(Step::Write(offset, data)).await?;
+        Ok(if let Step::Write(_, data) = done { data } else { Vec::new() })
     }
 
     /// Makes a range of any length read as zeroes, and gives up its space.
@@ -236,10 +237,13 @@ impl ImportWriter {
     }
 
     async fn send(&self, step: Step) -> Result<(), AccessError> {
+        self.send_and_return(step).await.map(drop)
+    }
+
+    /// The step comes back, so that the reactor need not free its data.
+    async fn send_and_return(&self, step: Step) -> Result<Step, AccessError> {
         let this = self.clone();
-        // The step comes back, so that the reactor need not free its data.
-        let done = self.access.call(move |node| async move { this.admit(&node, &step).await.map(|()| step) });
-        done.await.map(drop)
+        self.access.call(move |node| async move { this.admit(&node, &step).await.map(|()| step) }).await
     }
 
     /// Runs a step under the import's lock. The writer stays admitted only if the step succeeds.

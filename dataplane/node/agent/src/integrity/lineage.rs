@@ -51,7 +51,9 @@ impl LocalCopy {
             true => record.last.request == own.running.request,
             false => record.last.time > own.last.time.max(own.since),
         };
-        self.newer().find(|(_, record)| is_fresh(record)).map(|(copy, _)| copy.id)
+        // A replica also gets the record of a scrub that has run without it.
+        let mut read = self.newer().filter(|(copy, record)| record.last.time >= copy.in_sync_since.get());
+        read.find(|(_, record)| is_fresh(record)).map(|(copy, _)| copy.id)
     }
 
     /// Returns the records of the newer copies that have yet to end their scrubs for this copy's request.

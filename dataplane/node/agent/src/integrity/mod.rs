@@ -96,6 +96,13 @@ struct Shared {
     lineages: Lineages,
 }
 
+impl Shared {
+    /// Seconds since 1970; never 0, which a record takes for no time.
+    fn wall_clock(&self) -> u64 {
+        (self.settings.wall_clock)(self.node.handle.now()).max(1)
+    }
+}
+
 /// Copy of a volume or snapshot on this node, as its tasks share it.
 struct LocalCopy {
     id: VolumeId,
@@ -114,6 +121,8 @@ struct LocalCopy {
     settles_now: Cell<bool>,
     /// True if a replica has joined, which lacks the record of earlier scrubs.
     has_new_replica: Cell<bool>,
+    /// Wall clock from which on the copy has been in sync, as far as this daemon knows.
+    in_sync_since: Cell<u64>,
 }
 
 /// Copy with its tasks.
@@ -226,6 +235,7 @@ impl Integrity {
             scrub_doorbell: Notify::default(),
             settles_now: Cell::new(false),
             has_new_replica: Cell::new(false),
+            in_sync_since: Cell::new(self.shared.wall_clock()),
         });
         self.shared.lineages.insert(&copy);
         let census = Some(self.shared.node.handle.spawn(census::run(Rc::clone(&copy))));
@@ -325,6 +335,9 @@ impl LocalCopy {
             return;
         }
         let before = self.spec.replace(Arc::clone(volume));
+        if ReplicaSpec::of(&before).is_some_and(|spec| !spec.is_in_sync()) {
+            self.in_sync_since.set(self.shared.wall_clock());
+        }
         if let Some((before, now)) = ReplicaSpec::of(&before).zip(ReplicaSpec::of(volume))
             && now.in_sync().any(|replica| before.in_sync().all(|known| known.id != replica.id))
         {

@@ -69,7 +69,7 @@ pub(super) async fn run(copy: Rc<LocalCopy>, mirror: Option<Scrubber>) {
 /// only a census finds new suspects.
 pub(super) fn is_idle(copy: &LocalCopy) -> bool {
     let is_at_rest = |record: ScrubRecord| {
-        record.since != 0 && due(&record, &copy.spec.borrow().policy, wall_clock(copy)).is_none()
+        record.since != 0 && due(&record, &copy.spec.borrow().policy, copy.shared.wall_clock()).is_none()
     };
     copy.is_snapshot()
         && census::is_clean(&copy.counted.borrow())
@@ -102,7 +102,7 @@ impl Scrubs<'_> {
         let copy = self.copy;
         let (shared, handle) = (&copy.shared, &copy.shared.node.handle);
         if self.record.since == 0 {
-            self.record.since = wall_clock(self.copy);
+            self.record.since = self.copy.shared.wall_clock();
         }
         if self.settling.is_none() && (copy.settles_now.take() || self.settle_at <= handle.now()) {
             self.settling = Some(Pass::default());
@@ -111,7 +111,7 @@ impl Scrubs<'_> {
             self.settle(pass).await?;
         }
         self.store().await?;
-        let priority = due(&self.record, &copy.spec.borrow().policy, wall_clock(self.copy));
+        let priority = due(&self.record, &copy.spec.borrow().policy, self.copy.shared.wall_clock());
         let priority = priority.filter(|priority| *priority != Priority::High || !self.awaits_successors());
         let rank = priority.map(|priority| (priority, self.scrubbed_at, copy.id));
         let slot = pin!(async move {
@@ -182,7 +182,8 @@ impl Scrubs<'_> {
         self.scrubbed_at = self.copy.shared.node.handle.now();
         if self.record.running.time == 0 {
             let request = self.copy.spec.borrow().policy.scrub_request.unwrap_or(self.record.last.request);
-            self.record.running = ScrubRun { time: wall_clock(self.copy), request, ..ScrubRun::default() };
+            self.record.running =
+                ScrubRun { time: self.copy.shared.wall_clock(), request, ..ScrubRun::default() };
             self.store().await?;
         }
         let mut pass = Pass { position: self.record.position, ..Pass::default() };
@@ -192,7 +193,7 @@ impl Scrubs<'_> {
         self.record.running.repaired += pass.total.repaired;
         self.record.running.conflicts += pass.total.conflicts;
         if walked? {
-            let last = ScrubRun { time: wall_clock(self.copy), ..self.record.running };
+            let last = ScrubRun { time: self.copy.shared.wall_clock(), ..self.record.running };
             tracing::info!(volume = %self.copy.id, last.repaired, last.conflicts, "a scrub has ended");
             self.record = ScrubRecord { since: self.record.since, last, ..ScrubRecord::default() };
         }
@@ -229,11 +230,6 @@ impl Scrubs<'_> {
     fn source(&self) -> Result<Source<'_>, CallError> {
         Source::new(self.copy, self.mirror.as_ref(), self.failures)
     }
-}
-
-/// Seconds since 1970; never 0, which a record takes for no time.
-fn wall_clock(copy: &LocalCopy) -> u64 {
-    (copy.shared.settings.wall_clock)(copy.shared.node.handle.now()).max(1)
 }
 
 /// Priority of the full scrub that is due at `now`, if one is.

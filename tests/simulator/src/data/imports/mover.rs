@@ -162,7 +162,7 @@ impl Mover {
             let written = match byte {
                 _ if is_there => continue,
                 0 => writer.zero(range.clone()).await,
-                _ => writer.write(range.start, vec![byte; SEGMENT_BYTES]).await,
+                _ => writer.write(range.start, vec![byte; SEGMENT_BYTES]).await.map(drop),
             };
             written.expect("the disk is sound");
             self.count();
@@ -189,8 +189,10 @@ impl Mover {
             _ => {
                 self.ledger.pending.take();
                 let writer = writer.clone();
-                self.delete_during(import.id, async move || writer.write(0, vec![1; SEGMENT_BYTES]).await)
-                    .await;
+                self.delete_during(import.id, async move || {
+                    writer.write(0, vec![1; SEGMENT_BYTES]).await.map(drop)
+                })
+                .await;
             }
         }
         assert!(writer.seal().await.is_err(), "a revoked writer seals a half-filled import");

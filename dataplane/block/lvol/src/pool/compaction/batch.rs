@@ -34,7 +34,7 @@ use crate::pool::{Inner, State, Volume};
 const CHUNKS_MAX: usize = 256;
 const ENTRIES_MAX: usize = 8192;
 /// Time after which a batch copies no further extent. With the commit, it bounds the wait of writes.
-const COPY_TIME_MAX: Duration = Duration::from_millis(20);
+const COPY_TIME_MAX: Duration = Duration::from_millis(4);
 /// Extents that are copied side by side.
 const COPY_DEPTH: usize = 4;
 /// Longest wait for earlier requests. The batch is postponed then, so that writes do not hang with one.

@@ -10,6 +10,7 @@ use basalt_bdev::provider::OpenError;
 use basalt_bdev::{AsyncChannel, IoError, Lba};
 use basalt_clock::planted;
 use basalt_dma::crc32c;
+use futures::future::join_all;
 
 use super::plan::Move;
 use crate::checksums::checker::lock_units;
@@ -35,15 +36,16 @@ impl<'a> Copier<'a> {
         Self { pool, disks, regions, suspect_pages }
     }
 
-    /// Copies chunks. It fails with [`IoError::Miscompare`] for one that does not match its checksums: the
+    /// Copies chunks side by side. It fails with [`IoError::Miscompare`] for one that does not match its checksums: the
     /// disk may return it intact another time, and a scrub must find it on the disk that is to blame.
     pub(super) async fn copy(&self, moves: &[Move]) -> Result<(), IoError> {
-        for moved in moves {
+        let copy = async |moved: &Move| {
             for units in runs_of_ones(moved.units & self.pool.shared.all_units()) {
                 self.copy_units(moved, units).await?;
             }
-        }
-        Ok(())
+            Ok(())
+        };
+        join_all(moves.iter().map(&copy)).await.into_iter().collect()
     }
 
     /// Makes the copies and their checksums durable. No map names them before, so no region is opened.
