@@ -146,7 +146,7 @@ impl Folder {
         }
         blocking(move || {
             file.sync_all()?;
-            // Nobody reads the object soon, so it gives its pages in the cache to the next (posix_fadvise(2)).
+            // Nobody reads the object soon, so its pages in the cache may go (posix_fadvise(2)).
             fadvise(&file, 0, None, Advice::DontNeed).ok();
             Ok(())
         })

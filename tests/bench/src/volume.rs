@@ -51,7 +51,8 @@ const COMPARISONS: &[(Kind, Kind)] = &[
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Folder for the disks' files, with 40 GiB free; repeat it for more. A tmpfs is a device without noise
+    /// Folder for the disks' files, with 20 GiB free and 4 GiB more for each pair; repeat it for more.
+    /// --written and the peers use only the first. A tmpfs is a device without noise
     #[arg(long, value_name = "DIR", default_values = ["/var/tmp", "/dev/shm"])]
     folder: Vec<PathBuf>,
     /// SPDK's spdk_tgt or nvmf_tgt; without it SPDK is left out
@@ -144,8 +145,9 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
         let opened = std::fs::File::options().create(true).append(true).open(path);
         opened.with_context(|| format!("cannot write {}; name another file with --chart", path.display()))?;
     }
-    let mut tables = Vec::new();
-    for (parent, folder) in options.folder.iter().zip(&folders) {
+    let needs_room = options.written || options.ceph || options.vitastor.is_some();
+    let (used, mut tables) = (if needs_room { 1 } else { folders.len() }, Vec::new());
+    for (parent, folder) in options.folder.iter().zip(&folders).take(used) {
         for (replicas, prefix) in [(1, "one replica"), (3, "three replicas")] {
             let name = |case: &Case| format!("{prefix}: {}", case.name);
             let is_wanted = |case: &Case| name(case).contains(&arguments.only);
@@ -155,7 +157,8 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
             }
             eprintln!("preparing volumes with {prefix} in {}", parent.display());
             let sizes = cases::sizes(&cases, arguments.pairs);
-            let contenders = contenders(options, folder.path(), replicas, &sizes)?;
+            let contenders =
+                contenders(options, folder.path(), replicas, &sizes, cases::disk_bytes(arguments.pairs))?;
             let (mut blank, mut steady) = (1, Vec::new());
             for case in &cases {
                 let runs = measure(&contenders, case, arguments.pairs, &mut blank)?;
@@ -181,11 +184,19 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
 }
 
 /// Starts all contenders with volumes of these sizes, and fills the first volume of each.
-fn contenders(options: &Options, folder: &Path, replicas: u8, sizes: &[u64]) -> Result<Vec<Contender>> {
+fn contenders(
+    options: &Options,
+    folder: &Path,
+    replicas: u8,
+    sizes: &[u64],
+    disk_bytes: u64,
+) -> Result<Vec<Contender>> {
     let basalt = |kind| {
         let setup = Setup { nodes: replicas, shares_one_core: true };
-        let start = if options.written { Cluster::start_on_written_files } else { Cluster::start };
-        let cluster = start(folder, setup)?;
+        let cluster = match options.written {
+            true => Cluster::start_on_written_files(folder, setup, disk_bytes)?,
+            false => Cluster::start(folder, setup)?,
+        };
         Contender::basalt(kind, cluster, sizes)
     };
     let mut all = vec![basalt(Kind::Basalt)?, basalt(Kind::Attached)?];
@@ -198,7 +209,7 @@ fn contenders(options: &Options, folder: &Path, replicas: u8, sizes: &[u64]) -> 
     }
     if let Some(tree) = options.vitastor.as_ref().filter(|_| replicas > 1) {
         for kind in [Kind::VitastorUnsynced, Kind::Vitastor] {
-            all.push(Contender::vitastor(kind, tree, folder, sizes)?);
+            all.push(Contender::vitastor(kind, tree, folder, sizes, disk_bytes)?);
         }
     }
     if options.ceph && replicas > 1 {

@@ -147,8 +147,8 @@ impl Handle {
         task
     }
 
-    /// Like [`Self::spawn`], for the task of a request, which nobody awaits or aborts. It runs in the memory of
-    /// an earlier task of its type.
+    /// Like [`Self::spawn`], for the task of a request, which nobody awaits or aborts. It runs in the memory
+    /// of an earlier task of its type.
     pub fn spawn_recycled(&self, future: impl Future<Output = ()> + 'static) {
         self.tasks().borrow_mut().insert_recycled(future, self.shared());
         self.local.drop_work_if_gone();

@@ -61,6 +61,11 @@ pub(super) fn sizes(cases: &[Case], rounds: u32) -> Vec<u64> {
     std::iter::once(WRITTEN_BYTES).chain(blanks).collect()
 }
 
+/// Returns the length of a disk that has room for so many rounds of all cases.
+pub(super) fn disk_bytes(rounds: u32) -> u64 {
+    (2 << 30) + u64::from(rounds) * (WRITTEN_BYTES + 2 * SPARSE_BYTES + BLANK_BYTES)
+}
+
 /// Writes all of the first volume, which then shares nothing with its snapshots.
 pub(super) fn fill(contender: &Contender) -> Result<()> {
     contender.run(0, &Load { bytes: 128 << 10, depth: 16, ..Load::new(1, Work::Fill) }).map(drop)

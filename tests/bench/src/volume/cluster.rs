@@ -30,8 +30,6 @@ const COMMON_FLAGS: [&str; 2] = ["--insecure-plaintext=true", "--cluster-name=be
 /// Changes that are under way at once.
 const CHANGES_AT_ONCE: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Length of a file that is written before it becomes a disk.
-const WRITTEN_DISK_MIB: u64 = 6 << 10;
 pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy)]
@@ -77,11 +75,11 @@ impl Cluster {
         Self::start_with(parent, setup, |_, _, _| Ok(()))
     }
 
-    /// Same as [`Self::start`], with disks that have no holes.
-    pub(crate) fn start_on_written_files(parent: &Path, setup: Setup) -> Result<Self> {
+    /// Same as [`Self::start`], with disks of this length that have no holes.
+    pub(crate) fn start_on_written_files(parent: &Path, setup: Setup, bytes: u64) -> Result<Self> {
         Self::start_with(parent, setup, |_, _, disk| {
             let mut dd = Command::new("dd");
-            dd.args(["if=/dev/zero", "bs=1M", "conv=fsync", &format!("count={WRITTEN_DISK_MIB}")]);
+            dd.args(["if=/dev/zero", "bs=1M", "conv=fsync", &format!("count={}", bytes >> 20)]);
             output(dd.stdout(std::fs::File::create(disk)?)).map(drop)
         })
     }
@@ -97,7 +95,7 @@ impl Cluster {
     fn start_with(
         parent: &Path,
         setup: Setup,
-        prepare: fn(u8, &mut Command, &Path) -> Result<()>,
+        prepare: impl Fn(u8, &mut Command, &Path) -> Result<()>,
     ) -> Result<Self> {
         let (owned, runtime, api) = (tempfile::tempdir_in(parent)?, Runtime::new()?, free_address()?);
         let folder = owned.path().canonicalize()?;

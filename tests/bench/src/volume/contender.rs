@@ -79,8 +79,14 @@ impl Contender {
         Ok(Self { kind, system: System::Spdk(SpdkVolumes::start(setup, kind == Kind::SpdkApart)?) })
     }
 
-    pub(super) fn vitastor(kind: Kind, tree: &Path, folder: &Path, sizes: &[u64]) -> Result<Self> {
-        let started = Vitastor::start(tree, folder, sizes, kind.writes_through())?;
+    pub(super) fn vitastor(
+        kind: Kind,
+        tree: &Path,
+        folder: &Path,
+        sizes: &[u64],
+        osd_bytes: u64,
+    ) -> Result<Self> {
+        let started = Vitastor::start(tree, folder, sizes, osd_bytes, kind.writes_through())?;
         Ok(Self { kind, system: System::Vitastor(started) })
     }
 

@@ -25,8 +25,6 @@ const MONITOR: &str = "tree/mon/mon-main.js";
 const CONFIG: &str = "--config_path vitastor.conf";
 const ETCD: &str = "http://127.0.0.1:2379";
 const PLACEMENT_GROUPS: usize = 12;
-/// Length of an OSD's sparse file. An OSD reads all its metadata at the start, so a larger one takes longer.
-const OSD_BYTES: u64 = 8 << 30;
 /// Settings for disks with power-loss protection (Vitastor's manual, "Cluster-Wide Disk Layout Parameters").
 const NO_SYNCS: &str =
     " --disable_data_fsync 1 --disable_meta_fsync 1 --disable_journal_fsync 1 --immediate_commit all";
@@ -54,8 +52,15 @@ pub(super) fn check(tree: &Path) -> Result<()> {
 }
 
 impl Vitastor {
-    /// Starts a cluster with an image of each size.
-    pub(super) fn start(tree: &Path, parent: &Path, sizes: &[u64], syncs: bool) -> Result<Self> {
+    /// Starts a cluster with an image of each size. An OSD reads all its metadata at the start, so its
+    /// sparse file has only `osd_bytes`.
+    pub(super) fn start(
+        tree: &Path,
+        parent: &Path,
+        sizes: &[u64],
+        osd_bytes: u64,
+        syncs: bool,
+    ) -> Result<Self> {
         let mut peer = Peer::new(parent, &[])?;
         std::os::unix::fs::symlink(tree.canonicalize()?, peer.folder().join("tree"))?;
         let config = json!({"etcd_address": ETCD, "use_rdma": false, "enable_prometheus": false});
@@ -66,7 +71,7 @@ impl Vitastor {
         until("etcd answers", || etcdctl(&peer, &format!("put /vitastor/config/global {global}")))?;
         peer.start_monitor(&format!("node {MONITOR} {CONFIG}"))?;
         for osd in 1..=3 {
-            File::create(peer.folder().join(format!("osd{osd}")))?.set_len(OSD_BYTES)?;
+            File::create(peer.folder().join(format!("osd{osd}")))?.set_len(osd_bytes)?;
             let checksums = "--data_csum_type crc32c";
             let layout =
                 peer.tool(&format!("{DISK_TOOL} simple-offsets --format options {checksums} osd{osd}"))?;

@@ -76,9 +76,9 @@ fn poison_of(pool: PoolId, data: HashedData) -> [u8; SECTOR_BYTES] {
 }
 
 impl MetadataImage {
-    /// Overwrites the unreadable data of intents with poison, so that their replicas are repaired from others.
-    /// The data is unchecked, and a later read may succeed, so a volume is isolated where that fails. The pool
-    /// is read-only then, so that the next import still finds the intent.
+    /// Overwrites the unreadable data of intents with poison, so that other replicas repair it. The data is
+    /// unchecked, and a later read may succeed, so a volume is isolated where that fails. The pool is
+    /// read-only then, so that the next import still finds the intent.
     pub(super) async fn poison_unreadable(&mut self) {
         for (id, data) in std::mem::take(&mut self.replay.intents.unreadable) {
             let poison = poison_of(self.superblock.pool, data).repeat(length(data.bytes) / SECTOR_BYTES);

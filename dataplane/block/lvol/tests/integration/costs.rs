@@ -46,19 +46,18 @@ fn the_scattered_parts_of_a_read_take_one_step() {
     });
 }
 
-/// Counts the allocations of a run with so many durable first writes, each to a chunk that has had one before.
-fn allocations(writes: u64) -> u64 {
-    const CHUNKS: u64 = 64;
+/// Counts the allocations of a run with so many durable first writes, which go round so many chunks.
+fn allocations(chunks: u64, writes: u64) -> u64 {
     let groups = Rc::new(Cell::new(0));
     let written = Rc::clone(&groups);
     let counted = allocation_counter::measure(|| {
         run(1, async move |handle| {
             // The journal of so large a disk needs no checkpoint meanwhile.
-            let (pool, volume) = shared(&handle, ram(8192 * MIB), CHUNKS / 16).await;
+            let (pool, volume) = shared(&handle, ram(8192 * MIB), 8).await;
             let (channel, block) =
                 (AsyncChannel::new(&handle, volume.open(&handle).unwrap()), volume.info().block_size());
-            for nth in 0..CHUNKS + writes {
-                let offset = (nth % CHUNKS * 16 + 15 - nth / CHUNKS) * 4096;
+            for nth in 0..writes {
+                let offset = (nth % chunks * 16 + 15 - nth / chunks) * 4096;
                 let data = handle.buffers().take_zeroed(4096).unwrap();
                 channel
                     .write(Lba(block.blocks_in(offset).0), block.blocks_in(4096), data, true)
@@ -74,6 +73,8 @@ fn allocations(writes: u64) -> u64 {
 
 #[test]
 fn a_first_write_allocates_only_where_the_map_grows() {
-    let (few, many) = (allocations(64), allocations(64 + 256));
-    assert_eq!(many.saturating_sub(few), 0, "allocations of 256 writes");
+    assert_eq!(allocations(64, 128 + 256), allocations(64, 128), "writes to chunks that the volume has");
+    // The list of an extent grows with each new chunk, and so do the counters of its space.
+    let for_new_chunks = allocations(128, 128) - allocations(128, 64);
+    assert!(for_new_chunks <= 2 * 64, "{for_new_chunks} allocations for 64 new chunks");
 }

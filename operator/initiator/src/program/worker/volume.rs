@@ -94,8 +94,8 @@ impl Volume {
         self.geometry().map_or(0, |geometry| geometry.bytes)
     }
 
-    /// True if FUA cost nothing at the first connection. The answer never changes afterwards, but the target's
-    /// setting may, so a write is durable only with FUA.
+    /// True if FUA cost nothing at the first connection. The answer never changes afterwards, but the
+    /// target's setting may, so a write is durable only with FUA.
     pub(super) fn writes_through(&self) -> bool {
         self.writes_through == Some(true)
     }

@@ -127,8 +127,8 @@ impl Rig {
         Ok(bytes)
     }
 
-    /// Compares the 99.9th percentile of writes beside `work` with that on a volume that is left alone.
-    /// `prepare` gets a new volume. The work begins just after the load, and need not end before it.
+    /// Compares the 99.9th percentile of writes beside `work` with that without it. `prepare` gets a new
+    /// volume for both. The work begins just after the load, and need not end before it.
     fn latency<T>(
         &self,
         name: &'static str,
@@ -138,7 +138,7 @@ impl Rig {
         let duration = self.effort.duration.max(LATENCY_RUN_MIN);
         let pairs = in_pairs(self.effort.pairs, |_, side| {
             let volume = self.filled()?;
-            let prepared = (side == 0).then(|| prepare(&volume)).transpose()?;
+            let prepared = Some(prepare(&volume)?).filter(|_| side == 0);
             let load = Load { work: Work::Random { read_percent: 0, duration }, ..self.random(0, 4096, 8) };
             let subject = self.cluster.subject(&volume)?;
             let figures = std::thread::scope(|scope| {

@@ -101,7 +101,7 @@ pub(super) fn iscsi(rig: &Rig) -> Result<Vec<Line>> {
         let mut command = Command::new("taskset");
         command.args(["--cpu-list", &LOAD_CORE.to_string(), "qemu-img", "bench", "-f", "raw", "-t", "none"]);
         command.args([format!("-d{}", load.depth), format!("-s{}", load.bytes), format!("-c{count}")]);
-        command.arg(format!("-S{}", load.bytes * 257)).args((!reads(load)).then_some("-w"));
+        command.arg(format!("-S{}", load.bytes * 101)).args((!reads(load)).then_some("-w"));
         let said = output(command.arg(format!("iscsi://{portal}/{}/0", target_iqn(volume.id))))?;
         Ok(count / number_after(&said, "Run completed in")?)
     })

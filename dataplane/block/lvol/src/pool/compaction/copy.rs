@@ -36,8 +36,8 @@ impl<'a> Copier<'a> {
         Self { pool, disks, regions, suspect_pages }
     }
 
-    /// Copies chunks side by side. It fails with [`IoError::Miscompare`] for one that does not match its checksums: the
-    /// disk may return it intact another time, and a scrub must find it on the disk that is to blame.
+    /// Copies chunks side by side. It fails with [`IoError::Miscompare`] for one that does not match its
+    /// checksums: the disk may return it intact another time, and a scrub must find it where it lies.
     pub(super) async fn copy(&self, moves: &[Move]) -> Result<(), IoError> {
         let copy = async |moved: &Move| {
             for units in runs_of_ones(moved.units & self.pool.shared.all_units()) {
