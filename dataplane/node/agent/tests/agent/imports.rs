@@ -262,7 +262,7 @@ fn an_import_leaves_room_for_hosts_and_its_writer_blocks_nothing() {
         let (writer, mut offset) = (writer_of(&agent, 1, false).await, 0);
         let error = loop {
             match writer.write(offset, vec![1; 4096]).await {
-                Ok(()) => offset += MIB,
+                Ok(_) => offset += MIB,
                 Err(error) => break error,
             }
         };
