@@ -200,7 +200,7 @@ fn a_block_that_snapshots_share_is_scrubbed_once_by_request_and_by_schedule() {
                 settled(&handle, &agent).await;
                 bytes.write(u64::from(number) * MIB, &vec![number; 1 << 16]).await.unwrap();
             }
-            // Each of these blocks is in no newer copy.
+            // Each of these blocks is in the older snapshots too, and in no newer copy.
             for number in 2..5 {
                 rot_block(&handle, &node, &agent, number, u64::from(number) * MIB).await;
             }
@@ -209,7 +209,7 @@ fn a_block_that_snapshots_share_is_scrubbed_once_by_request_and_by_schedule() {
             handle.sleep(Duration::from_secs(interval.unwrap_or(10) + 5)).await;
             let seen = Vec::from_iter(agent.report().volumes.into_iter().filter_map(|it| it.integrity));
             assert!(seen.iter().all(|it| it.scrubbed_at.is_some()), "{seen:?}");
-            assert_eq!(Vec::from_iter(seen.iter().map(|it| it.bad)), [0, 1, 2, 3]);
+            assert_eq!(Vec::from_iter(seen.iter().map(|it| it.bad)), [0, 3, 2, 1]);
         });
     }
 }

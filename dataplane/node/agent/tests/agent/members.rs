@@ -7,7 +7,7 @@ use std::time::Duration;
 use basalt_agent::{
     Agent, DesiredNode, DesiredVolume, DiskHealth, NodeReport, PoolHealth, Provision, Reason, VolumeHealth,
 };
-use basalt_bdev::{IoError, Lba};
+use basalt_bdev::{BlockDevice, Channel, Completion, DeviceInfo, IoError, Lba, OpenError, Rejected, Request};
 use basalt_desired::Renewal;
 use basalt_device_mem::{DelayDevice, Delays, Fault, Faults, FaultyDevice, ImageDevice, OperationKind};
 use basalt_ids::{Generation, PoolId};
@@ -16,6 +16,44 @@ use basalt_reactor::Handle;
 
 use crate::node::{Node, eventually, health_of, on_disks, pool_reason, settled, tombstone, wanted};
 use crate::support::{Bytes, MIB, in_life, named, page_of_volume, run, volume_id};
+
+/// Disk whose reads of a whole chunk take 16 times as long. The chunks of an extent are copied at once,
+/// and a test must be able to restart the node while the disk is emptied.
+#[derive(Debug)]
+struct SlowCopies {
+    disk: Arc<dyn BlockDevice>,
+    slow: DelayDevice,
+}
+
+impl SlowCopies {
+    fn of(disk: FaultyDevice, read: Duration) -> Arc<Self> {
+        let (disk, delays) = (Arc::new(disk), Delays { read: read * 15, ..Delays::default() });
+        Arc::new(Self { slow: DelayDevice::new(Arc::clone(&disk) as _, delays), disk })
+    }
+}
+
+impl BlockDevice for SlowCopies {
+    fn info(&self) -> &DeviceInfo {
+        self.disk.info()
+    }
+
+    fn open(&self, handle: &Handle) -> Result<Box<dyn Channel>, OpenError> {
+        Ok(Box::new(BySize([self.disk.open(handle)?, self.slow.open(handle)?])))
+    }
+}
+
+/// Channel that sends requests of one chunk to the second of two.
+struct BySize([Box<dyn Channel>; 2]);
+
+impl Channel for BySize {
+    fn submit(&mut self, request: Request) -> Result<(), Rejected> {
+        self.0[usize::from(request.payload.len() == 64 << 10)].submit(request)
+    }
+
+    fn poll(&mut self, completions: &mut Vec<Completion>) -> usize {
+        self.0.iter_mut().map(|channel| channel.poll(completions)).sum()
+    }
+}
 
 /// Node whose pool has volume 1 on `/a` and volume 2 on `/b`, with the blank disk `/new`. The first page of
 /// each volume holds its number.
@@ -48,9 +86,9 @@ impl Rig {
         });
         let (node, faults) = (Rc::new(Node::default()), Arc::clone(member.faults()));
         let lead = Arc::clone(first.faults());
-        node.disks.borrow_mut().insert("/a".into(), Ok(Arc::new(first)));
+        node.disks.borrow_mut().insert("/a".into(), Ok(SlowCopies::of(first, reads[0])));
         node.disks.borrow_mut().insert("/new".into(), Ok(disk()));
-        node.disks.borrow_mut().insert("/b".into(), Ok(Arc::new(member)));
+        node.disks.borrow_mut().insert("/b".into(), Ok(SlowCopies::of(member, reads[1])));
         let mut rig = Self { agent: node.start(&handle).await, handle, node, id: None, faults, lead, medium };
         rig.agent.apply(rig.listing(1, &["/a", "/b"])).await.unwrap();
         rig.id = settled(&rig.handle, &rig.agent).await.pools[0].id;

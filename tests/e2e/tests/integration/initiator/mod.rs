@@ -49,8 +49,21 @@ async fn attach_patiently(client: Client, volume: Attach) -> Attachment {
 
 #[test]
 #[ignore = "needs root and built programs; cargo xtask test runs it"]
+fn fuse_sends_no_flush_to_a_target_that_writes_through() {
+    let rig = Rig::start(8);
+    let device = call(rig.client.attach(Attach { method: Method::Fuse, ..rig.volume("a") })).unwrap().device;
+    let count = |operation| metric(rig.target_metrics, "basalt_namespace_io_operations_total", operation);
+    rig.run(&device, "dd if=data of=$D bs=4k count=8 oflag=direct,dsync; cmp -n 32k data disk");
+    wait_until("the target counts the writes", || count("write") >= 8.0);
+    assert!(count("flush") < 1.0);
+    rig.finish(|| {});
+}
+
+#[test]
+#[ignore = "needs root and built programs; cargo xtask test runs it"]
 fn writes_flushes_zeroes_and_discards_reach_the_disk() {
-    let rig = Rig::start(96);
+    let mut rig = Rig::start(96);
+    rig.replace_target(rig.paths[0], "--allow-any-host --write-cache=Unsafe");
     let device = rig.attach("a");
     let flushes = || metric(rig.target_metrics, "basalt_namespace_io_operations_total", "flush");
     let before = flushes();

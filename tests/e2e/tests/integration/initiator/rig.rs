@@ -81,9 +81,9 @@ impl Rig {
         call(self.client.attach(self.volume(name))).unwrap().device
     }
 
-    pub(crate) fn replace_target(&mut self, address: SocketAddr, hosts: &str) {
+    pub(crate) fn replace_target(&mut self, address: SocketAddr, flags: &str) {
         self.target.kill();
-        self.target = serve(self.dir.path(), address, self.target_metrics, hosts);
+        self.target = serve(self.dir.path(), address, self.target_metrics, flags);
     }
 
     /// Kills the initiator, unless it has ended, and starts the next.
@@ -205,15 +205,15 @@ pub(crate) fn metric(address: SocketAddr, name: &str, label: &str) -> f64 {
     lines.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
 }
 
-fn serve(dir: &Path, address: SocketAddr, metrics: SocketAddr, hosts: &str) -> Serve {
-    let arguments = [
+fn serve(dir: &Path, address: SocketAddr, metrics: SocketAddr, flags: &str) -> Serve {
+    let mut arguments = vec![
         "--no-pin".to_owned(),
-        hosts.to_owned(),
         format!("--listen={address}"),
         format!("--metrics-listen={metrics}"),
         format!("--nqn={NQN}"),
         format!("--device=file,block=4096,path={}", dir.join("disk").display()),
     ];
+    arguments.extend(flags.split(' ').map(str::to_owned));
     Serve::start(&arguments, &dir.join("basaltd.log")).unwrap()
 }
 
