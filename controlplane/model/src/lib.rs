@@ -52,8 +52,8 @@ pub use basalt_desired::{
     Cores, DiskDriver, DiskHealth, InvalidNvmeName, Listener, NvmeHealth, NvmeName, NvmeReport, PolicyPatch,
     PoolHealth, ReplicaRole, Reservation, Transport, VolumePolicy, attached_iqn, is_iscsi_name, target_iqn,
 };
+pub use basalt_desired::{DATA_PER_CHECKSUM_MEMORY, VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use basalt_desired::{HostSecret, Login, LoginKey, NewerCopy, Proof, Reason, SpaceReport};
-pub use basalt_desired::{VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use basalt_ids::{DataKey, KeyCheck, KeyId, PoolLayout, ReplicaId, SetVersion, WrappedKey};
 pub use command::{
     Body, Command, CreateMirror, CreateSnapshot, CreateVolume, FeatureLevel, Receipt, ReportNode, RequestKey,

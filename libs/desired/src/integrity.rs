@@ -2,6 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Bytes of data whose checksums take one byte of a daemon's memory, rounded down to leave room for their
+/// index.
+pub const DATA_PER_CHECKSUM_MEMORY: u64 = 850;
+
 /// Observed integrity of one copy of a volume or snapshot that has checksums. The figures may lag by some
 /// seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

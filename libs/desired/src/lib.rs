@@ -32,7 +32,7 @@ pub use cache::{CacheMode, CacheReport, CacheState, DesiredCache};
 pub use claim::{VacantDisk, claimed_pool_name, is_claimed_pool};
 pub use delta::{Delta, Run};
 pub use entries::{Entries, EntryChange};
-pub use integrity::{IntegrityReport, checksum_table_bytes};
+pub use integrity::{DATA_PER_CHECKSUM_MEMORY, IntegrityReport, checksum_table_bytes};
 pub use inventory::{FoundCopy, FoundKind, FoundPool, FoundReplica, Inventory, NamedDisks, PoolDisks};
 pub use iscsi::{IQN_PREFIX, attached_iqn, is_iscsi_name, target_iqn};
 pub use keyed_report::{KeyedReport, PartialReport};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use basalt_crds::storage_cluster::COMPONENT_LABEL;
 use basalt_install::Machine;
-use basalt_model::Cores;
+use basalt_model::{Cores, DATA_PER_CHECKSUM_MEMORY};
 use futures::{StreamExt as _, stream};
 use kube::ResourceExt as _;
 
@@ -13,8 +13,6 @@ use super::facts::label;
 use super::{Facts, Findings};
 use crate::output::{bytes, counted};
 
-/// Bytes of data whose checksums take one byte of memory.
-const DATA_PER_MEMORY: u64 = 860;
 /// Use of a pool below which its daemon is not asked for metrics.
 const USED_MIN: u64 = 16 << 30;
 /// Daemons that are asked at a time, and the time for all of them. Later ones are left out.
@@ -99,7 +97,7 @@ pub(super) fn checksum_memory(facts: &Facts, findings: &mut Findings) -> Option<
         let Some(pools) = facts.checksum_memory.get(node.name.as_str()) else { continue };
         for (name, pool) in &node.observed.pools {
             let ChecksumMemory { used, limit } = pools.get(name.as_str()).copied().unwrap_or_default();
-            let needed = pool.used.0 / DATA_PER_MEMORY;
+            let needed = pool.used.0 / DATA_PER_CHECKSUM_MEMORY;
             if limit > 0 && used >= limit / 4 * 3 && needed / 2 > limit {
                 findings.warn(
                     &format!("node {}", node.name),

@@ -384,7 +384,7 @@ fn a_node_that_is_sized_too_small_is_named() {
         found.map(|it| it["remedy"].as_str().unwrap().split(';').next().unwrap()).collect::<String>()
     };
     assert_eq!(remedies("64", 1, 0, 256), "set spec.cores of its StorageNode to 8");
-    assert_eq!(remedies("2", 1, 255, 256), "raise the value daemon.checksumMemory, up to 1220Mi");
+    assert_eq!(remedies("2", 1, 255, 256), "raise the value daemon.checksumMemory, up to 1234Mi");
     assert_eq!(remedies("64", 4, 1024, 1024), "");
 }
 

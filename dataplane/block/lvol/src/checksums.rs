@@ -110,9 +110,13 @@ impl Switch {
     }
 }
 
+/// Returns the pattern that fills a sector of poison in a pool.
+pub(crate) fn poison_pattern(pool: PoolId) -> [u8; 16] {
+    (u128::from_le_bytes(pool.to_bytes()) ^ u128::from_le_bytes(*b"BASALT-LOST-DATA")).to_le_bytes()
+}
+
 impl Checksums {
     pub(crate) fn new(pool: PoolId) -> Self {
-        let poison = u128::from_le_bytes(pool.to_bytes()) ^ u128::from_le_bytes(*b"BASALT-LOST-DATA");
         Self {
             cache: PageCache::new(CHECKSUM_MEMORY_DEFAULT),
             is_logging: AtomicBool::new(false),
@@ -121,7 +125,7 @@ impl Checksums {
             verifier_reads_begun: AtomicU64::new(0),
             verifier_reads_ended: AtomicU64::new(0),
             suspect_pages: Mutex::default(),
-            poison: poison.to_le_bytes(),
+            poison: poison_pattern(pool),
         }
     }
 

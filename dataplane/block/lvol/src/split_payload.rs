@@ -3,10 +3,9 @@
 use basalt_bdev::IoError;
 use basalt_dma::{Buffer, Lent, Payload};
 use futures::future::join_all;
-use smallvec::{SmallVec, smallvec};
+use smallvec::smallvec;
 
-/// List that needs no allocation for a request of one part.
-type Parts<T> = SmallVec<[T; 1]>;
+use crate::metadata_client::Few;
 
 /// Payload of which a first part is in use or done.
 pub(crate) enum SplitPayload {
@@ -16,11 +15,11 @@ pub(crate) enum SplitPayload {
         used: usize,
     },
     Buffers {
-        done: Parts<Part>,
+        done: Few<Part>,
         /// The next one is last.
-        rest: Parts<Part>,
+        rest: Few<Part>,
         /// [`Part::continues`] of the buffers that a disk currently holds.
-        taken: Parts<bool>,
+        taken: Few<bool>,
         scattered: bool,
     },
 }
@@ -42,7 +41,7 @@ impl SplitPayload {
             Payload::Lent(view) => return Self::Lent { view, used: 0 },
             owned => buffers_of(owned).into_iter().rev().map(whole).collect(),
         };
-        Self::Buffers { done: Parts::new(), rest, taken: Parts::new(), scattered }
+        Self::Buffers { done: Few::new(), rest, taken: Few::new(), scattered }
     }
 
     /// Splits off the next bytes. Call [`Self::put_done`] with them before the next call.
@@ -56,7 +55,7 @@ impl SplitPayload {
                 Payload::Lent(part)
             }
             Self::Buffers { rest, taken, .. } => {
-                let mut chunk = Parts::new();
+                let mut chunk = Few::new();
                 while missing > 0 {
                     let Some(Part { mut buffer, continues }) = rest.pop() else {
                         panic!("the payload's length was checked")
@@ -136,7 +135,7 @@ impl SplitPayload {
         let payload = self.take(bytes);
         let Self::Buffers { taken, .. } = self else { return Self::of(payload) };
         let rest = parts(payload, taken).rev().collect();
-        Self::Buffers { done: Parts::new(), rest, taken: Parts::new(), scattered: true }
+        Self::Buffers { done: Few::new(), rest, taken: Few::new(), scattered: true }
     }
 
     /// Returns the payload in its original form.
@@ -146,7 +145,7 @@ impl SplitPayload {
             Self::Lent { view, .. } => return Payload::Lent(view),
             Self::Buffers { done, rest, scattered, .. } => (done, rest, scattered),
         };
-        let mut whole: Parts<Buffer> = Parts::new();
+        let mut whole: Few<Buffer> = Few::new();
         for Part { buffer, continues } in done.into_iter().chain(rest.into_iter().rev()) {
             match whole.last_mut() {
                 Some(last) if continues => {
@@ -159,16 +158,16 @@ impl SplitPayload {
     }
 }
 
-fn buffers_of(payload: Payload) -> Parts<Buffer> {
+fn buffers_of(payload: Payload) -> Few<Buffer> {
     match payload {
         Payload::Buffer(buffer) => smallvec![buffer],
         Payload::Scattered(buffers) => buffers.into(),
-        Payload::None | Payload::Lent(_) => Parts::new(),
+        Payload::None | Payload::Lent(_) => Few::new(),
     }
 }
 
 /// Buffers that a disk returns, with the marks that were noted when they were taken.
-fn parts(payload: Payload, taken: &mut Parts<bool>) -> impl DoubleEndedIterator<Item = Part> {
+fn parts(payload: Payload, taken: &mut Few<bool>) -> impl DoubleEndedIterator<Item = Part> {
     let buffers = buffers_of(payload);
     assert_eq!(buffers.len(), taken.len(), "a disk returns the memory that it got");
     let taken = std::mem::take(taken);

@@ -152,17 +152,15 @@ impl Inner {
         coverage.holds.update(|holds| holds + 1);
         coverage.is_logged.store(true, SeqCst);
         let covered = Covered(coverage);
+        if covered.0.is_covered.get() {
+            return Ok(Some(covered));
+        }
         // The start of the log, or of the volume's checksums, covers it otherwise.
-        let has_work = self.shared.checksums.is_logging.load(SeqCst) && self.records_checksums(id);
-        let has_work = has_work && !covered.0.is_covered.get() && !planted!("lvol-replica-not-covered");
-        if has_work {
-            self.check_writable()?;
-        }
+        let is_logged = self.shared.checksums.is_logging.load(SeqCst) && self.records_checksums(id);
         let may_have_intents = self.state.borrow().checkpoints.superblock().allows_intents;
-        if has_work || (may_have_intents && !covered.0.is_covered.get()) {
+        if is_logged && !planted!("lvol-replica-not-covered") {
+            self.check_writable()?;
             self.drain_writes().await;
-        }
-        if has_work {
             let regions = self.regions_of(id).await;
             let is_exposed = |region: u64| {
                 self.exposed.borrow().touches(region * REGION_UNITS..(region + 1) * REGION_UNITS)
@@ -174,6 +172,8 @@ impl Inner {
             };
             stored.map_err(|error| self.checksum_fault(error))?;
             mark!("rot-replica-covered");
+        } else if may_have_intents {
+            self.drain_writes().await;
         }
         if !covered.0.is_covered.get() {
             self.confirm_intents().await?;

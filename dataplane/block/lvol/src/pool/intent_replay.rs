@@ -7,7 +7,7 @@ use basalt_clock::{mark, planted};
 
 use super::metadata_image::MetadataImage;
 use super::{State, Volume};
-use crate::checksums::{Checksums, length};
+use crate::checksums::{length, poison_pattern};
 use crate::disk::DiskIo;
 use crate::error::{DiskFault, FaultCause};
 use crate::extent_map::NotCounted;
@@ -70,7 +70,7 @@ pub(super) async fn check_intents(
 /// Returns a sector of poison that names an intent. An import that is cut short leaves it to the next.
 fn poison_of(pool: PoolId, data: HashedData) -> [u8; SECTOR_BYTES] {
     let mut sector = [0; SECTOR_BYTES];
-    Checksums::new(pool).poison(&mut sector);
+    sector.as_chunks_mut().0.fill(poison_pattern(pool));
     sector[SECTOR_BYTES - 8..].copy_from_slice(&data.hash.to_le_bytes());
     sector
 }

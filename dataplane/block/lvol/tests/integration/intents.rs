@@ -12,7 +12,7 @@ use basalt_device_mem::{
 use basalt_dma::crc32c;
 use basalt_lvol::id::{Epoch, Generation};
 use basalt_lvol::layout::{DiskLayout, EXTENT_BYTES};
-use basalt_lvol::{LogicalVolume, NewVolume, Pool, PoolHealth, VolumeStatus};
+use basalt_lvol::{LogicalVolume, NewVolume, Pool, PoolHealth, VolumeStatus, repair};
 use basalt_reactor::Handle;
 use basalt_replica_wire::PageCheck;
 use futures::future::{join, join_all};
@@ -317,6 +317,26 @@ fn a_sector_that_was_torn_under_an_intent_costs_only_its_page() {
         assert_eq!(bytes.read(63 * MIB, 4096).await.unwrap(), [9; 4096]);
         bytes.write_durably(3 * PAGE, &[2; 4096]).await.unwrap();
         assert_eq!(bytes.read(3 * PAGE, 4096).await.unwrap(), [2; 4096]);
+    });
+}
+
+#[test]
+fn a_repair_leaves_poison_under_an_intent_that_cannot_be_read() {
+    play(async |rig| {
+        rig.write(3, 1, true).await;
+        let (disk, data) = (Arc::new(FaultyDevice::new(rig.crashed())), Lba(rig.offset_of(3) / 512));
+        let fault = Fault::always(OperationKind::Read, IoError::Medium);
+        disk.faults().inject(Fault { range: data..Lba(data.0 + 1), ..fault });
+        let disks: [Arc<dyn BlockDevice>; 1] = [disk.clone()];
+        repair(&rig.handle, named_all(&disks)).await.unwrap();
+        drop(rig.import(disk.clone()).await);
+        // The sector reads again, as a disk's does after a write, but nothing has vouched for its data.
+        disk.faults().clear();
+        let pool = rig.import(disk).await;
+        assert!(matches!(pool.health(), PoolHealth::Online), "{:?}", pool.health());
+        let bytes = Bytes::open(&rig.handle, &*device(&pool, 1));
+        assert_eq!(bytes.read(3 * PAGE, 4096).await.err(), Some(IoError::Medium));
+        assert_eq!(bytes.read(63 * MIB, 4096).await.unwrap(), [9; 4096]);
     });
 }
 

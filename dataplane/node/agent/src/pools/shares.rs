@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use basalt_desired::DATA_PER_CHECKSUM_MEMORY;
 use basalt_lvol::{Owner, PoolClient};
 
 use crate::config::AgentConfig;
 
-/// Bytes of data whose checksums take one byte of memory, rounded down to leave room for the index.
-const DATA_PER_MEMORY: u64 = 850;
 /// Number of pools that get the least memory in full whatever the budget is. More pools divide that sum.
 const POOLS_BEYOND_BUDGET: u64 = 8;
 
@@ -65,7 +64,7 @@ impl Shares {
     fn assign_memory(&mut self, name: &str, capacity: u64, pools: usize) -> u64 {
         let left = self.memory_of.values().fold(self.budget, |left, taken| left.saturating_sub(*taken));
         let part = left / pools.saturating_sub(self.memory_of.len()).max(1) as u64;
-        let memory = (capacity / DATA_PER_MEMORY).min(part).max(self.floor(pools));
+        let memory = (capacity / DATA_PER_CHECKSUM_MEMORY).min(part).max(self.floor(pools));
         self.memory_of.insert(name.to_owned(), memory);
         memory
     }
