@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use basalt_model::{Volume, VolumeId, VolumeState, former_name};
+use basalt_plan::saved_settings::lasting;
 use basalt_problems::Finding;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::api::{Api, ListParams};
@@ -166,6 +167,35 @@ pub(crate) fn check_share(spec: &Value, class: &Value) -> anyhow::Result<()> {
         bail!("the class requires authentication, which NFS lacks: give another --class or --access-mode");
     }
     Ok(())
+}
+
+/// Returns the names of the claims that a pod uses. One that is not scheduled uses none yet.
+pub(crate) fn used_by(pod: &Value) -> impl Iterator<Item = String> {
+    let volumes = pod["spec"]["volumes"].as_array().filter(|_| pod["spec"]["nodeName"].is_string());
+    volumes.into_iter().flatten().filter_map(|volume| match volume["ephemeral"].is_object() {
+        // Kubernetes names it so (docs/concepts/storage/ephemeral-volumes, "PersistentVolumeClaim naming").
+        true => Some(format!("{}-{}", pod["metadata"]["name"].as_str()?, volume["name"].as_str()?)),
+        false => volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned),
+    })
+}
+
+/// Returns the refusal of a claim that these pods use.
+pub(crate) fn in_use(users: &[String]) -> String {
+    format!(
+        "pods use the claim ({}): scale their workload to 0, and delete those that stay; first make sure \
+         that no StatefulSet's `whenScaled: Delete` then deletes the claim",
+        users.join(", ")
+    )
+}
+
+/// Returns the metadata for a claim that takes the place of this one.
+pub(crate) fn lasting_metadata(claim: &Value) -> Value {
+    let metadata = &claim["metadata"];
+    let annotations = serde_json::from_value(metadata["annotations"].clone()).unwrap_or_default();
+    json!({
+        "name": metadata["name"], "labels": metadata["labels"], "annotations": lasting(annotations),
+        "ownerReferences": metadata["ownerReferences"],
+    })
 }
 
 /// Returns the name of the volume that the user means: `name` itself, or the volume of `namespace/claim`.

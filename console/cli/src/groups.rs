@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use basalt_crds::GroupSnapshot;
 use basalt_crds::group_snapshot::TOKEN_PREFIX;
-use basalt_model::Snapshot;
+use basalt_model::{Snapshot, VolumeId};
 use kube::ResourceExt as _;
 use kube::api::{Api, ApiResource, DynamicObject, ListParams};
 
@@ -25,9 +25,24 @@ impl Groups {
         }
     }
 
+    /// Reads the groups for a command that cannot do without them.
+    pub(crate) async fn required(kubernetes: &Kubernetes, snapshots: &[Snapshot]) -> Result<Self, KubeError> {
+        if snapshots.iter().any(is_for_group) { read(kubernetes).await } else { Ok(Self::default()) }
+    }
+
     /// Returns the name of the group that lists a snapshot as its member.
     pub(crate) fn of(&self, snapshot: &Snapshot) -> Option<&str> {
-        self.0.get(&snapshot.id.to_string()).map(String::as_str)
+        self.of_id(snapshot.id)
+    }
+
+    /// Same as [`Self::of`], for the id of a snapshot.
+    pub(crate) fn of_id(&self, snapshot: VolumeId) -> Option<&str> {
+        self.0.get(&snapshot.to_string()).map(String::as_str)
+    }
+
+    /// Returns true for a snapshot that was taken for a group, and may be from a failed attempt.
+    pub(crate) fn is_unconfirmed(&self, snapshot: &Snapshot) -> bool {
+        is_for_group(snapshot) && self.of(snapshot).is_none()
     }
 
     /// Returns the text for a table.

@@ -2,8 +2,9 @@
 #![allow(clippy::print_stdout, reason = "this is what the program is for")]
 
 use std::cell::RefCell;
-use std::io::{ErrorKind, Write as _};
+use std::io::{ErrorKind, IsTerminal as _, Write as _, stdin};
 
+use anyhow::{Context as _, bail, ensure};
 use basalt_ui::web::{CommandError, Output};
 use comfy_table::{Table, presets};
 use serde_json::Value;
@@ -69,6 +70,21 @@ pub(crate) fn print_warning(line: &str) {
         Some(output) => output.warnings.extend(["Warning: ", line.as_str(), "\n"]),
         None => eprintln!("kubectl-basalt: {line}"),
     });
+}
+
+/// Asks the user, unless `--yes` has answered. Without a terminal the answer is no.
+pub(crate) fn confirm(question: &str, yes: bool) -> anyhow::Result<()> {
+    if yes {
+        return Ok(());
+    }
+    ensure!(stdin().is_terminal(), "not confirmed: run the command in a terminal, or give --yes");
+    eprint!("{question} Type yes to go on: ");
+    let mut answer = String::new();
+    stdin().read_line(&mut answer).context("cannot read the answer")?;
+    if answer.trim() != "yes" {
+        bail!("not confirmed");
+    }
+    Ok(())
 }
 
 /// Runs a command, and returns its lines and warnings instead of printing them.

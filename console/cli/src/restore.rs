@@ -152,7 +152,8 @@ impl<'a> Present<'a> {
     ) -> anyhow::Result<()> {
         let Binding { name, namespace, .. } = binding;
         let (mut persistent, mut claim) = binding.objects(volume)?;
-        claim.metadata.labels = Some(ClaimRecord::of(volume).claim_labels);
+        let ClaimRecord { claim_labels, claim_annotations, .. } = ClaimRecord::of(volume);
+        (claim.metadata.labels, claim.metadata.annotations) = (Some(claim_labels), Some(claim_annotations));
         let reserved_for =
             |object: &PersistentVolume| object.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
         match self.persistent.get(name) {

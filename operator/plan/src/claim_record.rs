@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use basalt_calls::Description;
 use basalt_crds::{self as crds, GROUP, OWNER_UID_ANNOTATION, Retention, format_bytes};
 use basalt_model::{Attachment, Mutation, RunningTime, Volume, VolumeChange, VolumeSpec};
 use k8s_openapi::api::core::v1::{
@@ -15,12 +14,15 @@ use serde_json::{Value, json};
 
 use crate::Intent;
 use crate::object::Facts;
+use crate::saved_settings::longest;
 
 /// Annotation without which the provisioner never deletes a volume (`shouldDelete` in
 /// sig-storage-lib-external-provisioner, `controller/controller.go`).
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// Labels and annotations that the CSI driver has put on a `Volume` and reads again.
-const DRIVER_KEYS: [&str; 7] = [
+/// Annotation of a `Volume` that has taken a claim's name over from other volumes. Its backups have it too.
+pub const SUCCESSION_ANNOTATION: &str = "basalt.storage/succession";
+/// Labels and annotations that the CSI driver or the plugin has put on a `Volume` and reads again.
+pub(crate) const DRIVER_KEYS: [&str; 8] = [
     basalt_crds::MANAGED_BY_CSI.0,
     "velero.io/exclude-from-backup",
     "basalt.storage/attach",
@@ -28,6 +30,7 @@ const DRIVER_KEYS: [&str; 7] = [
     "basalt.storage/access-mode",
     crds::CLAIM_ANNOTATION,
     basalt_crds::firewall::EXPOSE_ANNOTATION,
+    SUCCESSION_ANNOTATION,
 ];
 
 /// Stored form, as JSON. Fields are only ever added.
@@ -41,6 +44,12 @@ pub struct ClaimRecord {
     /// Last labels of the claim. They outlast the binding.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub claim_labels: BTreeMap<String, String>,
+    /// Last annotations of the claim, without those of its binding.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub claim_annotations: BTreeMap<String, String>,
+    /// True if some labels or annotations were left out for their length.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_cut: bool,
     /// True if no PersistentVolume was ever seen for the volume.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_plain: bool,
@@ -70,47 +79,7 @@ pub struct Binding {
     pub claim: String,
     provisioned: bool,
     /// Specification without the capacity and the reference to the claim.
-    spec: PersistentVolumeSpec,
-}
-
-/// Settings that a backup stores, and that its restore gives back. Fields are only ever added.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct SavedSettings {
-    /// StorageClass of the claim.
-    pub class: Option<String>,
-    /// Access modes of the claim.
-    pub access_modes: Vec<String>,
-    /// Labels of the claim.
-    pub claim_labels: BTreeMap<String, String>,
-    /// Labels of the `Volume`, without the driver's.
-    pub labels: BTreeMap<String, String>,
-    /// I/O limits of the `Volume`.
-    pub limits: Option<crds::limits::Limits>,
-    /// Replica count of the volume; `None` for the default.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub replicas: Option<u8>,
-    /// Replicas that a write needs; `None` for the default.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub min_in_sync: Option<u32>,
-    /// Spread group that the `Volume` states.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub spread_group: Option<String>,
-}
-
-impl SavedSettings {
-    /// Annotation of a backup's description with the settings as JSON.
-    pub const ANNOTATION: &str = "basalt.storage/settings";
-
-    /// Reads the settings of a backup. Those of an older release are empty.
-    #[must_use]
-    pub fn of(about: &Description) -> Self {
-        about
-            .annotations
-            .get(Self::ANNOTATION)
-            .and_then(|text| serde_json::from_str(text).ok())
-            .unwrap_or_default()
-    }
+    pub(crate) spec: PersistentVolumeSpec,
 }
 
 /// Reason why an object cannot be made from a record.
@@ -138,7 +107,8 @@ impl ClaimRecord {
         self.volume.trash_retention.as_ref().and_then(|it| it.to_string().parse().ok())
     }
 
-    /// Returns the stored text. Where it would be too long, the longest labels are left out.
+    /// Returns the stored text. Where it would be too long, the claim's longest annotations are left out, and
+    /// then the longest labels.
     #[must_use]
     pub fn encode(mut self) -> String {
         let retention = self.retention();
@@ -150,14 +120,16 @@ impl ClaimRecord {
             let text = record.to_string();
             let labels = self.volume.labels.iter().chain(&self.claim_labels);
             let of_users = labels.filter(|(key, _)| !DRIVER_KEYS.contains(&key.as_str()));
-            let longest = of_users.max_by_key(|(key, value)| key.len() + value.len());
-            match longest.map(|(key, _)| key.clone()) {
-                Some(key) if text.len() > Volume::CLAIM_RECORD_BYTES_MAX => {
+            match (longest(self.claim_annotations.iter()), longest(of_users)) {
+                _ if text.len() <= Volume::CLAIM_RECORD_BYTES_MAX => return text,
+                (Some(key), _) => _ = self.claim_annotations.remove(&key),
+                (None, Some(key)) => {
                     self.volume.labels.remove(&key);
                     self.claim_labels.remove(&key);
                 }
-                _ => return text,
+                (None, None) => return text,
             }
+            self.is_cut = true;
         }
     }
 
@@ -176,37 +148,6 @@ impl ClaimRecord {
                 Mutation::SetClaimRecord { name: volume.name.clone(), uid: volume.uid.clone(), record };
             Intent::new(&facts, volume.modified.0, change)
         })
-    }
-
-    /// Returns the facts about the claim that a backup stores.
-    pub(crate) fn description(self, volume: &VolumeSpec) -> Description {
-        let VolumeSettings { mut annotations, mut labels, spread_group, .. } = self.volume;
-        labels.retain(|key, _| !DRIVER_KEYS.contains(&key.as_str()));
-        let persistent = self.binding.as_ref().map(|binding| &binding.spec);
-        let limits = volume.policy().limits;
-        let saved = SavedSettings {
-            class: persistent.and_then(|spec| spec.storage_class_name.clone()),
-            access_modes: persistent.and_then(|spec| spec.access_modes.clone()).unwrap_or_default(),
-            claim_labels: self.claim_labels,
-            labels,
-            limits: crds::limits::Limits::of(limits.rates(), limits.burst_seconds),
-            replicas: volume.stated_replicas(),
-            min_in_sync: volume.policy().min_in_sync,
-            spread_group,
-        };
-        if saved != SavedSettings::default() {
-            annotations.insert(SavedSettings::ANNOTATION.to_owned(), json!(saved).to_string());
-        }
-        let Some(Binding { namespace, claim, spec, .. }) = self.binding else {
-            return Description { annotations, ..Description::default() };
-        };
-        Description {
-            claim: Some(format!("{namespace}/{claim}")),
-            volume_mode: spec.volume_mode,
-            file_system: spec.csi.and_then(|source| source.fs_type),
-            annotations,
-            ..Description::default()
-        }
     }
 }
 
@@ -236,6 +177,20 @@ impl VolumeSettings {
         fields
     }
 
+    /// Returns the same fields, and those that say what the volume is and whom it admits.
+    pub(crate) fn whole_spec(&self, spec: &VolumeSpec) -> BTreeMap<&'static str, Value> {
+        let mut fields = self.spec(spec);
+        fields.extend([
+            ("size", json!(format_bytes(spec.size.0))),
+            ("replicas", json!(spec.stated_replicas())),
+            ("thin", json!(spec.thin)),
+            ("encrypted", json!(spec.encrypted)),
+            ("allowedHosts", json!(spec.allowed_hosts)),
+            ("reclaimPolicy", json!(format!("{:?}", spec.reclaim))),
+        ]);
+        fields
+    }
+
     /// Returns an object that owns `volume` and asks for no change of it. Only the nodes for which `stays` is
     /// true keep their access.
     ///
@@ -250,17 +205,11 @@ impl VolumeSettings {
         let attachments = wanted.iter().filter(|one| stays(one)).map(|one| {
             json!({"node": one.node, "hostNqn": one.host_nqn, "hostId": one.host_id, "readOnly": one.read_only})
         });
-        let mut fields = self.spec(spec);
+        let mut fields = self.whole_spec(spec);
         fields.extend([
-            ("size", json!(format_bytes(spec.size.0))),
-            ("replicas", json!(spec.stated_replicas())),
-            ("thin", json!(spec.thin)),
-            ("encrypted", json!(spec.encrypted)),
-            ("allowedHosts", json!(spec.allowed_hosts)),
             ("hostSecrets", json!(Vec::from_iter(volume.attachments.secrets.keys()))),
             ("attachments", json!(Vec::from_iter(attachments))),
             ("initialized", json!(!volume.blank)),
-            ("reclaimPolicy", json!(format!("{:?}", spec.reclaim))),
         ]);
         let mut annotations = json!(self.annotations);
         annotations[OWNER_UID_ANNOTATION] = json!(volume.uid);
@@ -375,7 +324,9 @@ mod tests {
         let mut record: ClaimRecord = serde_json::from_str(STORED).unwrap();
         record.claim_labels.extend((0..100).map(|number| (format!("example.com/{number:063}"), "x".into())));
         record.claim_labels.insert("backups".into(), "hourly".into());
+        record.claim_annotations.insert("note".into(), "goes before any label".into());
         let text = record.encode();
+        assert!(!text.contains("note") && text.contains(r#""isCut":true"#), "{text}");
         assert!((4000..=Volume::CLAIM_RECORD_BYTES_MAX).contains(&text.len()), "{text}");
         assert!([r#""retentionMs":604800000"#, "hourly", "basalt-csi"].iter().all(|it| text.contains(it)));
     }

@@ -45,6 +45,7 @@ mod release_0_3;
 mod removal;
 mod replicas;
 mod revert;
+pub mod saved_settings;
 pub mod schedule;
 pub mod settings;
 mod snapshot;

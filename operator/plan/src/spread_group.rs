@@ -9,6 +9,9 @@ use basalt_model::{FeatureLevel, GroupName, VolumeSpec};
 use crate::InvalidSpec;
 use crate::spec::named;
 
+/// Annotation of a Volume and its PersistentVolume whose claim has another volume now. No pod uses such a
+/// volume, so it leaves its group.
+pub const KEPT_ANNOTATION: &str = "basalt.storage/kept";
 /// Value of the field for a volume that is in no group.
 const NONE: &str = "none";
 
@@ -39,9 +42,10 @@ pub(crate) fn join(
     level: Option<FeatureLevel>,
     present: Option<&VolumeSpec>,
 ) -> Result<VolumeSpec, InvalidSpec> {
-    let claim = object.metadata.annotations.as_ref().and_then(|all| all.get(CLAIM_ANNOTATION));
+    let annotation = |key| crate::backup::annotation(&object.metadata, key);
     spec.replica_policy.group = match level >= Some(FeatureLevel::SPREAD_GROUPS) {
-        true => of(stated(object), claim.map(String::as_str))?,
+        true if annotation(KEPT_ANNOTATION).is_some() => None,
+        true => of(stated(object), annotation(CLAIM_ANNOTATION))?,
         false => present.and_then(|present| present.replica_policy.group.clone()),
     };
     Ok(spec)
@@ -82,5 +86,18 @@ mod tests {
             assert_eq!(of(stated, claim).unwrap().as_ref().map(GroupName::as_str), group, "{claim:?}");
         }
         assert!(of(Some("two words"), Some("shop/db")).is_err());
+    }
+
+    #[test]
+    fn a_kept_volume_leaves_its_group() {
+        let mut object = serde_json::json!({
+            "metadata": {"annotations": {CLAIM_ANNOTATION: "shop/data-kafka-0"}}, "spec": {"size": "1Gi"},
+        });
+        for is_member in [true, false] {
+            let parsed = serde_json::from_value(object.clone()).unwrap();
+            let spec = join(VolumeSpec::default(), &parsed, Some(FeatureLevel::SPREAD_GROUPS), None).unwrap();
+            assert_eq!(spec.replica_policy.group.is_some(), is_member);
+            object["metadata"]["annotations"][KEPT_ANNOTATION] = "true".into();
+        }
     }
 }

@@ -7,12 +7,13 @@ use basalt_calls::{
 };
 use basalt_client::Client;
 use basalt_model::{NodeName, RunningTime, VolumeId};
-use basalt_plan::claim_record::SavedSettings;
+use basalt_plan::saved_settings::SavedSettings;
 use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 
 use super::objects::fresh_name;
 use super::printable;
+use super::succession::without_ancestors;
 use crate::output::{counted, print_warning};
 use crate::settings::Settings;
 use crate::wait::{Poll, until};
@@ -21,6 +22,8 @@ use crate::wait::{Poll, until};
 const PAGE_TIMEOUT: RunningTime = RunningTime(300_000);
 /// Histories that this machine reads at once; the others wait.
 const HISTORIES_IN_FLIGHT: usize = 8;
+/// Annotation that a listing gives a backup with an inherited claim, for [`claimed_at`].
+const CLAIMED_AT: &str = "basalt.storage/claimed-at";
 const UNKNOWN_ANSWER: &str = "the answer is unknown: install the plugin of the cluster's version";
 
 /// Reader of a store's list.
@@ -67,6 +70,7 @@ impl Listing {
                 && older.description.claim.is_some()
             {
                 let (about, mut known) = (&mut newer.description, older.description.clone());
+                about.annotations.insert(CLAIMED_AT.to_owned(), claimed_at(older).to_string());
                 about.annotations.extend(known.annotations.remove_entry(SavedSettings::ANNOTATION));
                 (about.claim, about.volume_mode, about.file_system) =
                     (known.claim, known.volume_mode, known.file_system);
@@ -172,11 +176,14 @@ fn has_name(backup: &BackupInfo, name: &str) -> bool {
         || (name.ends_with('/') && origin(backup).starts_with(name))
 }
 
-/// Takes the newest backup of each volume of a claim, and drops those that another of the volumes began with.
-/// A volume with a later backup than the restored one stays, because it has data that the other lacks.
-pub(super) fn without_ancestors(backups: &[BackupInfo]) -> Vec<BackupInfo> {
-    let sources = Vec::from_iter(backups.iter().filter_map(|it| it.description.restored_from()));
-    backups.iter().filter(|it| !sources.contains(&it.id)).cloned().collect()
+/// Returns the last time until a backup's own at which its volume is known to have had the claim.
+pub(super) fn claimed_at(backup: &BackupInfo) -> u64 {
+    backup
+        .description
+        .annotations
+        .get(CLAIMED_AT)
+        .and_then(|at| at.parse().ok())
+        .unwrap_or(backup.taken_at_ms)
 }
 
 /// Chooses between a claim's volumes only by their lineage: after a loss, the volume with the latest time is
@@ -292,6 +299,7 @@ pub(super) mod tests {
             Vec::from_iter(all.backups.iter().map(|it| has_name(it, "shop/db"))),
             [false, true, true, true]
         );
+        assert_eq!(Vec::from_iter(all.backups.iter().map(claimed_at)), [9, 5, 5, 5]);
     }
 
     #[test]

@@ -1,10 +1,12 @@
 //! Claim for a restored volume, bound to a static PersistentVolume. That needs no snapshot controller, and
 //! also works for a standby, whose Volume exists long before its claim.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, anyhow, bail, ensure};
 use basalt_calls::Description;
 use basalt_crds::GROUP;
-use basalt_plan::claim_record::SavedSettings;
+use basalt_plan::saved_settings::SavedSettings;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Map, Value, json};
@@ -45,6 +47,8 @@ pub(super) struct StaticClaim<'a> {
     name: &'a str,
     /// Null in a cluster without a class of Basalt.
     class: Value,
+    /// True if the class comes before the saved settings: the user has named it, or they are not whole.
+    is_class_first: bool,
 }
 
 impl ClaimArguments {
@@ -59,12 +63,12 @@ impl ClaimArguments {
         object_name(namespace).and(object_name(name)).map_err(|why| anyhow!("--claim: {why}"))?;
         let all =
             Objects::of::<StorageClass>(kubernetes).list(&|class| class["provisioner"] == GROUP).await?;
-        let mut saved =
-            SavedSettings::of(about).class.filter(|name| self.class.is_none() && !name.is_empty());
-        if let Some(absent) = saved.take_if(|name| all.iter().all(|class| name_of(class) != name)) {
-            print_warning(&format!("this cluster lacks the backup's class {}", super::printable(&absent)));
+        let saved = SavedSettings::of(about);
+        let mut own = saved.class.as_deref().filter(|name| self.class.is_none() && !name.is_empty());
+        if let Some(absent) = own.take_if(|name| all.iter().all(|class| name_of(class) != *name)) {
+            print_warning(&format!("this cluster lacks the backup's class {}", super::printable(absent)));
         }
-        let class = match choose_class(&all, self.class.as_deref().or(saved.as_deref())) {
+        let class = match choose_class(&all, self.class.as_deref().or(own)) {
             Some(class) => class.clone(),
             None if all.is_empty() && self.class.is_none() => Value::Null,
             None => bail!(
@@ -72,7 +76,8 @@ impl ClaimArguments {
                 Vec::from_iter(all.iter().map(name_of))
             ),
         };
-        Ok(Some(StaticClaim { flags: self, namespace, name, class }))
+        let is_class_first = self.class.is_some() || !saved.is_whole();
+        Ok(Some(StaticClaim { flags: self, namespace, name, class, is_class_first }))
     }
 }
 
@@ -101,10 +106,47 @@ impl StaticClaim<'_> {
         left_out
     }
 
+    /// Applies the class to a saved policy. A class that comes second only adds the transport that its nodes
+    /// need.
+    pub(super) fn apply(&self, spec: &mut Value) {
+        let mut wanted = json!({});
+        self.shape(&mut wanted);
+        for (name, value) in wanted.as_object().into_iter().flatten() {
+            match (name.as_str(), value.as_object()) {
+                ("transport", _) => spec[name] = value.clone(),
+                _ if !self.is_class_first => {}
+                ("replication", Some(rules)) => {
+                    rules.iter().for_each(|(rule, it)| spec[name][rule] = it.clone())
+                }
+                _ => spec[name] = value.clone(),
+            }
+        }
+    }
+
+    /// Returns a sentence for each way in which a PersistentVolume differs from the saved one, and its Volume
+    /// from the class.
+    pub(super) fn differences(&self, volume: &Value, persistent: &Value, about: &Description) -> Vec<String> {
+        let saved = SavedSettings::of(about);
+        let mut was = json!({
+            "storageClassName": saved.class,
+            "accessModes": (!saved.access_modes.is_empty()).then_some(&saved.access_modes),
+        });
+        if let Some(saved) = &saved.persistent {
+            was["persistentVolumeReclaimPolicy"] = json!(saved.reclaim_policy);
+            was["mountOptions"] = json!(saved.mount_options);
+            was["csi"]["volumeAttributes"] = json!(of_node(&json!(saved.attributes)));
+        }
+        let mut differences = Vec::new();
+        compare("the PersistentVolume's spec", &was, &persistent["spec"], false, &mut differences);
+        differences.extend(self.warnings(&volume["spec"]));
+        differences
+    }
+
     /// Returns a warning for each way in which a Volume's spec differs from what the class would give.
-    pub(super) fn warnings(&self, spec: &Value) -> Vec<String> {
+    fn warnings(&self, spec: &Value) -> Vec<String> {
         let (mut wanted, mut warnings) = (json!({}), Vec::new());
-        let is_missing = |name: &&str| !(name.ends_with("Limit") && spec["limits"].is_object());
+        let is_missing =
+            |name: &&str| self.is_class_first && !(name.ends_with("Limit") && spec["limits"].is_object());
         for name in self.shape(&mut wanted).into_iter().filter(is_missing) {
             let remedy = match name {
                 "strictLocality" => "no pod has chosen a node yet",
@@ -112,46 +154,14 @@ impl StaticClaim<'_> {
             };
             warnings.push(format!("the class's parameter {name} is not applied: {remedy}"));
         }
-        for (name, value) in wanted.as_object().into_iter().flatten().filter(|it| spec[it.0] != *it.1) {
+        for (name, value) in wanted.as_object().into_iter().flatten().filter(|it| !has(&spec[it.0], it.1)) {
             warnings.push(format!("the Volume's spec.{name} differs from the class's {value}"));
         }
         warnings
     }
 
-    /// Creates the PersistentVolume and the claim. An interrupted call can be repeated.
-    pub(super) async fn create(
-        &self,
-        kubernetes: &Kubernetes,
-        volume: &Value,
-        about: &Description,
-        dry_run: bool,
-    ) -> anyhow::Result<()> {
-        let [persistent, claim] = self.objects(volume, about)?;
-        if !dry_run {
-            self.warnings(&volume["spec"]).iter().for_each(|warning| print_warning(warning));
-        }
-        let (name, volumes) = (name_of(volume), Objects::of::<PersistentVolume>(kubernetes));
-        let claims = Objects::of::<PersistentVolumeClaim>(kubernetes).within(self.namespace);
-        if let Some(existing) = claims.get(self.name).await? {
-            let Self { namespace, name: claim, .. } = self;
-            ensure!(
-                existing["spec"]["volumeName"] == name,
-                "claim {namespace}/{claim} exists, and is never overwritten: choose another name, or delete it"
-            );
-            return Ok(());
-        }
-        let is_user =
-            |it: &Value| it["spec"]["csi"]["driver"] == GROUP && it["spec"]["csi"]["volumeHandle"] == name;
-        match &volumes.list(&is_user).await?[..] {
-            [] => drop(volumes.create(&persistent, dry_run).await?),
-            [own] if name_of(own) == name && own["spec"]["claimRef"] == persistent["spec"]["claimRef"] => {}
-            [other, ..] => bail!("volume {name} has the PersistentVolume {} already", name_of(other)),
-        }
-        claims.create(&claim, dry_run).await.map(drop)
-    }
-
     /// Returns the PersistentVolume and the claim. Each names the other, so neither binds to a third object.
-    fn objects(&self, volume: &Value, about: &Description) -> anyhow::Result<[Value; 2]> {
+    pub(super) fn objects(&self, volume: &Value, about: &Description) -> anyhow::Result<[Value; 2]> {
         let (Self { flags, class, .. }, parameters) = (self, &self.class["parameters"]);
         ensure!(
             parameters["encrypted"] != "true" || volume["spec"]["encrypted"] == true,
@@ -167,10 +177,14 @@ impl StaticClaim<'_> {
         crate::claims::check_share(&json!({"volumeMode": mode, "accessModes": access}), class)?;
         let fs_type =
             flags.fs_type.as_deref().or(about.file_system.as_deref()).or(parameters[FS_TYPE].as_str());
-        let attributes: Map<_, _> = OF_NODE
-            .into_iter()
-            .filter_map(|key| Some((key.to_owned(), parameters.get(key)?.clone())))
-            .collect();
+        let former = saved.persistent.as_ref().filter(|_| !self.is_class_first);
+        let mut attributes = of_node(&json!(former.map(|it| &it.attributes)));
+        // The class's demand for authentication holds in any case.
+        attributes.extend(of_node(parameters));
+        let policy = former.and_then(|it| it.reclaim_policy.as_deref()).or(class["reclaimPolicy"].as_str());
+        let options = former.map_or_else(|| class["mountOptions"].clone(), |it| json!(it.mount_options));
+        let is_pinned = volume["spec"]["replication"]["pinnedNode"].is_string();
+        let affinity = saved.persistent.as_ref().filter(|_| is_pinned).map(|it| &it.node_affinity);
         let (name, size) = (name_of(volume), json!({"storage": volume["spec"]["size"]}));
         let reference = json!({"namespace": self.namespace, "name": self.name});
         let persistent = json!({
@@ -178,8 +192,9 @@ impl StaticClaim<'_> {
             "metadata": {"name": name, "annotations": {"pv.kubernetes.io/provisioned-by": GROUP}},
             "spec": {
                 "storageClassName": name_of(class), "accessModes": access, "volumeMode": mode,
-                "capacity": size, "claimRef": reference, "mountOptions": class["mountOptions"],
-                "persistentVolumeReclaimPolicy": class["reclaimPolicy"].as_str().unwrap_or("Retain"),
+                "capacity": size, "claimRef": reference, "mountOptions": options, "nodeAffinity": affinity,
+                "persistentVolumeReclaimPolicy": policy.unwrap_or("Retain"),
+                "volumeAttributesClassName": saved.attributes_class,
                 "csi": {
                     "driver": GROUP, "volumeHandle": name, "volumeAttributes": attributes,
                     "fsType": (mode != "Block").then(|| fs_type.unwrap_or("ext4")),
@@ -189,23 +204,88 @@ impl StaticClaim<'_> {
         let spec = json!({
             "storageClassName": name_of(class), "accessModes": access, "volumeMode": mode,
             "resources": {"requests": size}, "volumeName": name,
+            "volumeAttributesClassName": saved.attributes_class,
         });
         let mut metadata = reference;
-        if !saved.claim_labels.is_empty() {
-            metadata["labels"] = json!(saved.claim_labels);
+        for (field, entries) in [("labels", &saved.claim_labels), ("annotations", &saved.claim_annotations)] {
+            if !entries.is_empty() {
+                metadata[field] = json!(entries);
+            }
         }
         Ok([persistent, json!({"metadata": metadata, "spec": spec})])
     }
 }
 
+/// Returns those of a class's parameters or a PersistentVolume's attributes that the nodes act on.
+fn of_node(all: &Value) -> Map<String, Value> {
+    OF_NODE.into_iter().filter_map(|key| Some((key.to_owned(), all.get(key)?.clone()))).collect()
+}
+
+/// Adds a sentence for each field that differs. Unless the saved value `is_whole`, only its own fields count.
+pub(super) fn compare(path: &str, was: &Value, is: &Value, is_whole: bool, differences: &mut Vec<String>) {
+    if was.is_object() || is.is_object() {
+        let fields = [was, is].into_iter().filter_map(Value::as_object).flat_map(|fields| fields.keys());
+        for field in BTreeSet::from_iter(fields) {
+            compare(&format!("{path}.{field}"), &was[field], &is[field], is_whole, differences);
+        }
+    } else if was != is && (is_whole || !was.is_null()) {
+        let words = |value: &Value| if value.is_null() { "not set".to_owned() } else { value.to_string() };
+        differences.push(format!("{path} was {}, and is now {}", words(was), words(is)));
+    }
+}
+
+/// Returns true if a value has all that is wanted, and perhaps further fields.
+fn has(value: &Value, wanted: &Value) -> bool {
+    wanted.as_object().map_or(value == wanted, |fields| fields.iter().all(|(name, it)| has(&value[name], it)))
+}
+
+/// Creates a PersistentVolume and its claim. An interrupted call can be repeated.
+pub(super) async fn bind(
+    kubernetes: &Kubernetes,
+    [persistent, claim]: &[Value; 2],
+    dry_run: bool,
+) -> anyhow::Result<()> {
+    let (name, volumes) = (name_of(persistent), Objects::of::<PersistentVolume>(kubernetes));
+    let namespace = text(&claim["metadata"]["namespace"]);
+    let claims = Objects::of::<PersistentVolumeClaim>(kubernetes).within(namespace);
+    if let Some(existing) = claims.get(name_of(claim)).await? {
+        ensure!(
+            existing["spec"]["volumeName"] == name,
+            "claim {namespace}/{} exists, and is never overwritten: choose another name, or delete it",
+            name_of(claim)
+        );
+        return Ok(());
+    }
+    let is_user =
+        |it: &Value| it["spec"]["csi"]["driver"] == GROUP && it["spec"]["csi"]["volumeHandle"] == name;
+    match &volumes.list(&is_user).await?[..] {
+        [] => drop(volumes.create(persistent, dry_run).await?),
+        [own] if name_of(own) == name && own["spec"]["claimRef"] == persistent["spec"]["claimRef"] => {}
+        [other, ..] => bail!("volume {name} has the PersistentVolume {} already", name_of(other)),
+    }
+    claims.create(claim, dry_run).await.map(drop)
+}
+
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
+
+    /// Returns the claim `shop/db` in a cluster that has the class.
+    pub(in crate::backup) fn claim_of<'a>(
+        flags: &'a ClaimArguments,
+        class: Value,
+        about: &Description,
+    ) -> StaticClaim<'a> {
+        let saved = SavedSettings::of(about);
+        let is_class_first = flags.class.is_some() || !saved.is_whole();
+        StaticClaim { flags, namespace: "shop", name: "db", class, is_class_first }
+    }
 
     #[test]
     fn no_protection_of_the_class_is_dropped_silently() {
         let class = json!({"parameters": {"replicas": "3", "spreadLabel": "rack", "authentication": "tls"}});
-        let claim = StaticClaim { flags: &ClaimArguments::default(), namespace: "shop", name: "db", class };
+        let flags = ClaimArguments::default();
+        let claim = claim_of(&flags, class, &Description::default());
         let mut spec = json!({"replicas": 1});
         assert_eq!(claim.warnings(&spec).len(), 2);
         claim.shape(&mut spec);
@@ -220,8 +300,8 @@ mod tests {
         let parameters = json!({"replicas": "3", "thin": "false", "pool": "1", "attach": "fuse", "iopsLimit": "5k", FS_TYPE: "ext4"});
         let class =
             json!({"metadata": {"name": "fast"}, "reclaimPolicy": "Delete", "parameters": parameters});
-        let mut claim =
-            StaticClaim { flags: &ClaimArguments::default(), namespace: "shop", name: "db", class };
+        let flags = ClaimArguments::default();
+        let mut claim = claim_of(&flags, class, &Description::default());
         let mut volume = json!({"metadata": {"name": "again"}, "spec": {"size": "1Gi"}});
         assert_eq!(claim.shape(&mut volume["spec"]), ["iopsLimit"]);
         assert_eq!(

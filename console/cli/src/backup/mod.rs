@@ -3,6 +3,7 @@
 //! A change is a request to Kubernetes, which the operator carries out. The plugin only ever reads a store.
 //! Begin with [`BackupCommand`].
 
+mod blueprint;
 mod catalogue;
 mod claim;
 mod image;
@@ -11,7 +12,10 @@ pub(crate) mod objects;
 mod read;
 mod restore;
 mod restore_claims;
+mod rewind;
+mod rows;
 mod standbys;
+mod succession;
 mod target;
 
 pub(crate) use self::standbys::Standbys;
@@ -32,7 +36,7 @@ pub(crate) enum BackupCommand {
     Export(read::ExportArguments),
     /// Create a volume, a claim or a standby from a backup
     Restore(restore::RestoreArguments),
-    /// Restore all claims of some namespaces, or of a cluster, from their newest backups
+    /// Restore all claims of some namespaces, or of a cluster, from their newest backups or to a time
     RestoreClaims(restore_claims::RestoreClaimsArguments),
     /// Turn a standby into a volume; this cannot be undone
     Promote(restore::PromoteArguments),

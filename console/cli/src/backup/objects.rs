@@ -87,6 +87,23 @@ impl Objects {
         Ok(())
     }
 
+    /// Applies a merge patch to the version that was seen. Returns false if the object has another by now.
+    pub(crate) async fn merge_unless_changed(&self, seen: &Value, mut patch: Value) -> anyhow::Result<bool> {
+        let version = &seen["metadata"]["resourceVersion"];
+        patch["metadata"]["resourceVersion"] = version.clone();
+        let Err(error) = self.merge(seen, patch).await else { return Ok(true) };
+        let present = self.get(name_of(seen)).await?.unwrap_or_default();
+        ensure!(present["metadata"]["resourceVersion"] != *version, error);
+        Ok(false)
+    }
+
+    /// Creates an object. Returns false if another program was faster, as a StatefulSet can be with a claim.
+    pub(crate) async fn create_unless_raced(&self, object: &Value) -> anyhow::Result<bool> {
+        let Err(error) = self.create(object, false).await else { return Ok(true) };
+        ensure!(self.get(name_of(object)).await?.is_some(), error);
+        Ok(false)
+    }
+
     pub(super) async fn delete(&self, name: &str) -> anyhow::Result<()> {
         let parameters = DeleteParams::default();
         self.kubernetes.ask(&self.action("delete", name), self.api.delete(name, &parameters)).await?;
@@ -181,6 +198,11 @@ pub(crate) fn text(value: &Value) -> &str {
 
 pub(crate) fn name_of(object: &Value) -> &str {
     text(&object["metadata"]["name"])
+}
+
+/// Returns true for an object that exists and is not being deleted.
+pub(crate) fn is_live(object: &Value) -> bool {
+    !object.is_null() && object["metadata"]["deletionTimestamp"].is_null()
 }
 
 /// Makes a name that begins like `stem`, and is no longer than 63 characters.

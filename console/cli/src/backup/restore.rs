@@ -1,19 +1,19 @@
 //! `backup restore` and `promote`, through `spec.restore` of a Volume.
 
 use anyhow::{Context as _, ensure};
-use basalt_calls::{BackupInfo, Description};
+use basalt_calls::Description;
 pub(crate) use basalt_crds::CLAIM_ANNOTATION;
 use basalt_crds::{Volume, format_bytes};
 use basalt_plan::backup::{CONSENT_ANNOTATION, ORIGIN_ANNOTATION};
-use basalt_plan::claim_record::SavedSettings;
 use serde_json::{Value, json};
 
-use super::catalogue::{Catalogue, document, title, warn_of_holes};
-use super::claim::{ClaimArguments, StaticClaim};
-use super::objects::{Objects, connect, fresh_name, is_ready, name_of, state, text};
+use super::blueprint::{Blueprint, Content, Destination};
+use super::catalogue::{Catalogue, document, title};
+use super::claim::{ClaimArguments, bind};
+use super::objects::{Objects, connect, is_ready, name_of, state, text};
+use super::succession::Succession;
 use super::{report, target};
 use crate::access::{ALLOW_HELP, Admission, Change, Outcome};
-use crate::kubernetes::Kubernetes;
 use crate::manage::TRANSPORTS;
 use crate::output::{Format, parse_bytes, print_warning};
 use crate::settings::Settings;
@@ -28,26 +28,29 @@ pub(crate) struct RestoreArguments {
     target: Option<String>,
     /// Name of the new Volume [default: the claim's, with a random end]
     #[arg(long, value_name = "NAME", required_unless_present = "claim")]
-    volume: Option<String>,
+    pub(super) volume: Option<String>,
     /// Keep fetching the newest backup of that volume, until `promote`
     #[arg(long, conflicts_with = "claim")]
     standby: bool,
     /// Size of the volume [default: that of the backup]
     #[arg(long, value_parser = parse_bytes)]
-    size: Option<u64>,
-    /// Number of replicas [default: the class's parameter, else as for the backup's volume]
+    pub(super) size: Option<u64>,
+    /// Number of replicas [default: as in the backup, unless --class names a class with a count]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
-    replicas: Option<u8>,
-    /// Reserve all space of the volume
+    pub(super) replicas: Option<u8>,
+    /// Reserve all space of the volume [default: as in the backup]
     #[arg(long)]
-    thick: bool,
+    pub(super) thick: bool,
+    /// Reserve no space, also if the backup's volume was thick
+    #[arg(long, conflicts_with = "thick")]
+    pub(super) thin: bool,
     #[arg(long, value_name = "HOST", conflicts_with = "claim", help = ALLOW_HELP)]
-    allow_host: Vec<Admission>,
+    pub(super) allow_host: Vec<Admission>,
     /// Way to reach it besides NVMe over Fabrics; an iSCSI name among the hosts needs iscsi
     #[arg(long, conflicts_with = "claim", value_parser = TRANSPORTS)]
-    transport: Option<String>,
+    pub(super) transport: Option<String>,
     #[command(flatten)]
-    claim: ClaimArguments,
+    pub(super) claim: ClaimArguments,
     #[command(flatten)]
     wait: WaitArguments,
 }
@@ -71,17 +74,26 @@ pub(super) async fn restore(
     asked: RestoreArguments,
     format: Format,
 ) -> anyhow::Result<()> {
-    let kubernetes = connect(settings).await?;
+    let destination = Destination::read(settings).await?;
     let target = target::find(settings, asked.target.as_deref()).await?;
-    let backup = find(settings, &target, &asked.backup).await?;
+    let catalogue = catalogue(settings, &target).await?;
+    let backup = catalogue.find(&asked.backup).await?;
     let (client, change) = (settings.client().await?, Change::new(asked.allow_host.clone(), Vec::new())?);
     if let Some(name) = &asked.volume {
         change.foretell(&client, name, asked.transport.as_deref() == Some("iscsi")).await?;
     }
-    let name = &asked.create(&kubernetes, &target, &backup, false).await?;
+    let content = Content::of_backup(&target, &backup, asked.standby)?;
+    let mut blueprint = Blueprint::new(&asked, &destination, &content).await?;
+    if let Some(claim) = &asked.claim.claim {
+        let earlier = catalogue.list(Some(claim)).await?.backups;
+        Succession::after(earlier.iter(), crate::integrity::now().0).annotate(&mut blueprint.volume);
+    }
+    blueprint.warn();
+    blueprint.create(&destination.kubernetes, false).await?;
+    let name = name_of(&blueprint.volume);
     let mut hosts =
         if change.is_empty() { None } else { Some(change.apply(&client, settings, name, false).await?) };
-    let volumes = Objects::of::<Volume>(&kubernetes);
+    let volumes = Objects::of::<Volume>(&destination.kubernetes);
     let is_done = if asked.standby { has_data } else { is_ready };
     asked
         .wait
@@ -96,7 +108,7 @@ pub(super) async fn restore(
         }
     };
     let mut result = result(&volumes.require(name).await?, &asked.claim);
-    result["backup"] = document(&backup);
+    (result["backup"], result["differences"]) = (document(&backup), json!(blueprint.differences));
     if let Some(hosts) = &mut hosts {
         if asked.wait.is_asked() && !asked.standby {
             hosts.settle(&client, WaitArguments::default()).await?;
@@ -135,7 +147,7 @@ pub(super) async fn promote(
                 change["transport"] = transport.clone();
                 volume["spec"]["transport"] = transport.clone();
             }
-            claim.create(&kubernetes, &volume, &about, true).await.context("nothing was changed")?;
+            bind(&kubernetes, &claim.objects(&volume, &about)?, true).await.context("nothing was changed")?;
             Some(claim)
         }
     };
@@ -158,7 +170,11 @@ pub(super) async fn promote(
         volumes.change(&volume, json!({"size": volume["spec"]["size"]})).await?;
     }
     if let Some(claim) = claim {
-        claim.create(&kubernetes, &volume, &about, false).await?;
+        let binding = claim.objects(&volume, &about)?;
+        for difference in claim.differences(&volume, &binding[0], &about) {
+            print_warning(&super::printable(&format!("{subject}: {difference}")));
+        }
+        bind(&kubernetes, &binding, false).await?;
     }
     let words = match is_ready(&volume["status"]) {
         true => format!("{subject} is promoted: {}", text(&volume["status"]["restore"]["message"])),
@@ -174,96 +190,10 @@ impl RestoreArguments {
         (asked.claim.claim, asked.claim.class) = (Some(claim.to_owned()), class);
         asked
     }
-
-    /// Creates the Volume and its claim, and returns the Volume's name.
-    pub(super) async fn create(
-        &self,
-        kubernetes: &Kubernetes,
-        target: &Value,
-        backup: &BackupInfo,
-        only_check: bool,
-    ) -> anyhow::Result<String> {
-        warn_of_holes(backup);
-        let claim = self.claim.resolve(kubernetes, &backup.description).await?;
-        let volume = self.object(target, backup, claim.as_ref())?;
-        let (name, volumes) = (name_of(&volume), Objects::of::<Volume>(kubernetes));
-        // The dry run finds a missing namespace or right, and a name that is taken, before anything exists.
-        for dry_run in [true, false].into_iter().filter(|dry_run| *dry_run || !only_check) {
-            let stored = volumes.create(&volume, dry_run).await?;
-            ensure!(
-                stored["spec"]["restore"].is_object(),
-                "the definition of Volume knows no restore: upgrade the CRDs"
-            );
-            if let Some(claim) = &claim {
-                let created = claim.create(kubernetes, &volume, &backup.description, dry_run).await;
-                created.with_context(|| match dry_run {
-                    true => "nothing was created".to_owned(),
-                    false => {
-                        format!("volume {name} lacks its claim, which `backup promote {name} --claim` adds")
-                    }
-                })?;
-            }
-        }
-        Ok(name.to_owned())
-    }
-
-    /// Returns the Volume. Flags come before the parameters of the claim's class.
-    fn object(
-        &self,
-        target: &Value,
-        backup: &BackupInfo,
-        claim: Option<&StaticClaim<'_>>,
-    ) -> anyhow::Result<Value> {
-        let (size, target_name) = (self.size.unwrap_or(backup.size), name_of(target));
-        ensure!(size >= backup.size, "--size must be at least the backup's {}", format_bytes(backup.size));
-        ensure!(
-            backup.key.is_none() || target["spec"]["keySecret"].is_string(),
-            "the volume was encrypted: put the backup key into a Secret, and name that in spec.keySecret of \
-             BackupTarget {target_name}"
-        );
-        let id = if self.standby { backup.id.history.to_string() } else { backup.id.to_string() };
-        let mut spec = json!({
-            "size": format_bytes(size), "thin": true, "encrypted": backup.key.is_some(),
-            "allowedHosts": Admission::names(&self.allow_host),
-            "restore": {"target": target_name, "backupId": id, "standby": self.standby},
-        });
-        let saved = SavedSettings::of(&backup.description);
-        if let Some(group) = saved.spread_group {
-            spec["replication"]["spreadGroup"] = json!(group);
-        }
-        if let Some(claim) = claim {
-            claim.shape(&mut spec);
-        }
-        if let Some(limits) = saved.limits {
-            spec["limits"] = json!(limits);
-        }
-        if let Some(replicas) = self.replicas {
-            spec["replicas"] = json!(replicas);
-        }
-        if let Some(least) = spec["minInSync"].as_u64().or(saved.min_in_sync.map(u64::from)) {
-            spec["minInSync"] = json!(spec["replicas"].as_u64().unwrap_or(u64::MAX).min(least));
-        }
-        if let Some(transport) = &self.transport {
-            spec["transport"] = json!(transport);
-        }
-        if self.thick {
-            spec["thin"] = json!(false);
-        }
-        let name = self.volume.clone().or_else(|| self.claim.claim.as_deref().map(fresh_name));
-        // With the description, a promotion needs no store, which may be lost with the other site.
-        let mut metadata =
-            json!({"name": name, "annotations": {ORIGIN_ANNOTATION: json!(backup.description).to_string()}});
-        metadata["labels"] = json!(saved.labels);
-        if let Some(claim) = &self.claim.claim {
-            metadata["annotations"][CLAIM_ANNOTATION] = json!(claim);
-            metadata["labels"]["velero.io/exclude-from-backup"] = json!("true");
-        }
-        Ok(json!({"metadata": metadata, "spec": spec}))
-    }
 }
 
-async fn find(settings: &Settings, target: &Value, name: &str) -> anyhow::Result<BackupInfo> {
-    Catalogue::relayed(settings, target::config(settings, target).await?).await?.find(name).await
+async fn catalogue(settings: &Settings, target: &Value) -> anyhow::Result<Catalogue<'static>> {
+    Catalogue::relayed(settings, target::config(settings, target).await?).await
 }
 
 /// Returns the description of a standby's backups. Only a standby that was applied by hand needs the store.
@@ -274,8 +204,10 @@ async fn origin(settings: &Settings, volume: &Value, flags: &ClaimArguments) -> 
     }
     let restore = &volume["spec"]["restore"];
     let history = text(&restore["backupId"]).split('.').next().unwrap_or_default();
-    let backup =
-        async { find(settings, &target::find(settings, restore["target"].as_str()).await?, history).await };
+    let backup = async {
+        let target = target::find(settings, restore["target"].as_str()).await?;
+        catalogue(settings, &target).await?.find(history).await
+    };
     Ok(backup
         .await
         .context("give --volume-mode and --fs-type, because the store does not tell them")?
@@ -305,24 +237,4 @@ fn subject(volume: &str, flags: &ClaimArguments) -> String {
 fn result(volume: &Value, flags: &ClaimArguments) -> Value {
     let (claim, status) = (crate::claims::field(flags.claim.as_deref()), &volume["status"]);
     json!({"volume": name_of(volume), "claim": claim, "phase": status["phase"], "restore": status["restore"]})
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_restore_keeps_min_in_sync_and_the_spread_group() {
-        let mut backup = crate::backup::catalogue::tests::backup(1, 1000);
-        let stored = r#"{"minInSync":3,"spreadGroup":"pg"}"#;
-        backup.description.annotations.insert(SavedSettings::ANNOTATION.into(), stored.into());
-        for (replicas, least) in [(None, 3), (Some(2), 2)] {
-            let asked = RestoreArguments { replicas, ..RestoreArguments::default() };
-            let spec = &asked.object(&json!({}), &backup, None).unwrap()["spec"];
-            assert_eq!(
-                (&spec["minInSync"], &spec["replication"]["spreadGroup"]),
-                (&json!(least), &json!("pg"))
-            );
-        }
-    }
 }

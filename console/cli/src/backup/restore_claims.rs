@@ -7,76 +7,93 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use basalt_calls::BackupInfo;
 use basalt_crds::Volume;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-use k8s_openapi::jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::catalogue::{Catalogue, Listing, document, newest, taken_at, without_ancestors};
-use super::objects::{Objects, connect, is_ready, name_of, progress, state, text};
+use super::blueprint::{Blueprint, Content, Destination};
+use super::catalogue::{Catalogue, Listing, newest};
+use super::objects::{Objects, name_of, text};
 use super::restore::{CLAIM_ANNOTATION, RestoreArguments};
-use super::{printable, target};
-use crate::kubernetes::{Kubernetes, object_name};
-use crate::output::{Format, counted, print_json, print_table, table};
+use super::rows::{self, Row, State};
+use super::succession::without_ancestors;
+use super::{printable, rewind, target};
+use crate::kubernetes::object_name;
+use crate::output::{Format, time};
 use crate::settings::Settings;
-use crate::wait::{Poll, WaitArguments};
+use crate::wait::WaitArguments;
 
 /// Failure of a claim whose volume is not that of its newest backup. Each may have writes that the other
 /// lacks.
 const OTHER_DATA: &str = "the claim exists, and its data may differ from its newest backup: run `backup restore` \
-    with another claim name to compare them; back the claim up before you delete it";
+    with another claim name to compare them, or give --before now to replace it and keep its volume";
 
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("exchange").multiple(true))]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags")]
 pub(crate) struct RestoreClaimsArguments {
     /// The namespaces of the claims
-    #[arg(value_name = "NAMESPACE", required_unless_present = "all")]
-    namespaces: Vec<String>,
+    #[arg(value_name = "NAMESPACE", required_unless_present = "all", value_parser = name)]
+    pub(super) namespaces: Vec<String>,
     /// Restore the claims of all namespaces
     #[arg(long, conflicts_with = "namespaces")]
     all: bool,
+    /// Take only the claims with these names; can be repeated
+    #[arg(long, value_name = "CLAIM", value_delimiter = ',', value_parser = name)]
+    only: Vec<String>,
+    /// Replace each claim's data by its last snapshot or backup before this time, such as "yesterday 14:30"
+    #[arg(long, value_name = "TIME", group = "exchange")]
+    pub(super) before: Option<String>,
+    /// Create the claims in this namespace, and leave the original ones as they are
+    #[arg(long, value_name = "NAMESPACE", group = "exchange", conflicts_with = "all", value_parser = name)]
+    pub(super) to_namespace: Option<String>,
+    /// Give the claims the volumes back that the last --before has replaced
+    #[arg(long, group = "exchange", conflicts_with_all = ["before", "to_namespace", "class", "replicas"])]
+    undo: bool,
+    /// Delete the volumes that --before and --undo have replaced
+    #[arg(long, group = "exchange", conflicts_with_all = ["before", "to_namespace", "class", "replicas", "undo"])]
+    discard: bool,
+    /// Carry the plan out without asking
+    #[arg(long, requires = "exchange")]
+    pub(super) yes: bool,
     /// The BackupTarget [default: the only one]
     #[arg(long, value_name = "NAME")]
-    target: Option<String>,
+    pub(super) target: Option<String>,
     /// StorageClass of all claims [default: as in each backup, else Basalt's default or only class]
     #[arg(long, value_name = "NAME")]
     class: Option<String>,
+    /// Number of replicas of all volumes [default: as in each backup]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
+    replicas: Option<u8>,
     /// Go on without the volumes whose backups cannot be listed
     #[arg(long)]
     skip_damaged: bool,
     /// Check and show each restore, and create nothing
     #[arg(long, conflicts_with = "wait")]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     #[command(flatten)]
-    wait: WaitArguments,
+    pub(super) wait: WaitArguments,
+}
+
+/// Backups of a target.
+pub(super) struct Stored {
+    pub(super) target: Value,
+    pub(super) backups: Vec<BackupInfo>,
+    /// The catalogue, if a part of it is damaged.
+    damaged: Option<Catalogue<'static>>,
 }
 
 /// Inputs that all claims share.
 struct Restorer<'a> {
     asked: &'a RestoreClaimsArguments,
-    kubernetes: Kubernetes,
+    destination: Destination,
     target: Value,
-    /// The catalogue, if a part of it is damaged.
     damaged: Option<Catalogue<'a>>,
     /// The Volumes that came from backups before this command.
     restored: Vec<Value>,
 }
 
-/// Result for one claim.
-struct Row {
-    claim: String,
-    /// The backup that this command has chosen.
-    backup: Option<BackupInfo>,
-    volume: Option<String>,
-    state: State,
-}
-
-enum State {
-    /// The claim still has the volume of its backups.
-    Exists,
-    Planned,
-    Restoring,
-    Restored,
-    /// The volume has its data, and is not served for this cause.
-    Unavailable(String),
-    Failed(String),
+/// Parses the name of a namespace or a claim. Other commands write a namespace as `NAME/`.
+fn name(text: &str) -> Result<String, String> {
+    object_name(text.trim().trim_end_matches('/'))
 }
 
 pub(super) async fn run(
@@ -84,36 +101,98 @@ pub(super) async fn run(
     asked: RestoreClaimsArguments,
     format: Format,
 ) -> anyhow::Result<()> {
-    let kubernetes = connect(settings).await?;
-    let target = target::find(settings, asked.target.as_deref()).await?;
-    let catalogue = Catalogue::relayed(settings, target::config(settings, &target).await?).await?;
-    let Listing { backups, damaged, .. } = catalogue.list(None).await?;
-    damaged.iter().for_each(|damage| eprintln!("kubectl-basalt: {}", printable(damage)));
     ensure!(
-        damaged.is_empty() || asked.skip_damaged,
-        "a part of the store cannot be read, and may have a claim's newest data: repair it, or give --skip-damaged"
+        asked.to_namespace.is_none() || asked.namespaces.len() == 1,
+        "--to-namespace takes the claims of one namespace: run the command for each"
     );
-    let volumes = Objects::of::<Volume>(&kubernetes);
+    if asked.undo {
+        rewind::undo(settings, &asked, format).await
+    } else if asked.discard {
+        rewind::discard(settings, &asked, format).await
+    } else if asked.before.is_some() || asked.to_namespace.is_some() {
+        Box::pin(rewind::run(settings, &asked, format)).await
+    } else {
+        Box::pin(restore_missing(settings, &asked, format)).await
+    }
+}
+
+/// Restores the claims that do not exist from their newest backups.
+async fn restore_missing(
+    settings: &Settings,
+    asked: &RestoreClaimsArguments,
+    format: Format,
+) -> anyhow::Result<()> {
+    let destination = Destination::read(settings).await?;
+    let Stored { target, backups, damaged } = Stored::read(settings, asked).await?;
+    let mut claims = by_claim(backups, &asked.namespaces)?;
+    claims.retain(|claim, _| asked.chooses(claim));
+    if let Some(absent) = asked.unmet(claims.keys()).first() {
+        bail!("{absent} has no backup; `kubectl basalt backup list` shows all");
+    }
+    let volumes = Objects::of::<Volume>(&destination.kubernetes);
     let is_restored =
         |it: &Value| it["spec"]["restore"].is_object() && it["metadata"]["deletionTimestamp"].is_null();
-    let (damaged, restored) = ((!damaged.is_empty()).then_some(catalogue), volumes.list(&is_restored).await?);
-    let (restorer, mut rows) =
-        (Restorer { asked: &asked, kubernetes, target, damaged, restored }, Vec::new());
-    for (claim, backups) in by_claim(backups, &asked.namespaces)? {
-        let mut row = Row { claim, backup: None, volume: None, state: State::Planned };
+    let restored = volumes.list(&is_restored).await?;
+    let (restorer, mut rows) = (Restorer { asked, destination, target, damaged, restored }, Vec::new());
+    for (claim, backups) in claims {
+        let mut row = Row::new(claim);
         row.state = restorer.restore(&mut row, backups).await.unwrap_or_else(|error| State::failed(&error));
         rows.push(row);
     }
-    let waited =
-        asked.wait.until("the claims have their data", async || Ok(poll(&volumes, &mut rows).await)).await;
-    show(&rows, format)?;
-    let failed = rows.iter().filter(|row| matches!(row.state, State::Failed(_))).count();
-    ensure!(
-        failed == 0,
-        "{failed} of {} failed: repair the causes, and repeat this",
-        counted(rows.len(), "claim")
-    );
-    waited
+    let poll = async || Ok(rows::poll(&volumes, &mut rows).await);
+    let waited = asked.wait.until("the claims have their data", poll).await;
+    rows::show(&rows, format, &time)?;
+    rows::check(&rows).and(waited)
+}
+
+impl RestoreClaimsArguments {
+    /// Returns true if the command is about a claim, which is given as `NAMESPACE/NAME`.
+    pub(super) fn chooses(&self, claim: &str) -> bool {
+        let is_among = |names: &[String], name: &str| names.is_empty() || names.iter().any(|it| it == name);
+        let parts = claim.split_once('/');
+        parts.is_some_and(|(namespace, name)| {
+            is_among(&self.namespaces, namespace) && is_among(&self.only, name)
+        })
+    }
+
+    /// Returns the namespaces and names that the user has given, and that none of these claims has.
+    pub(super) fn unmet<'a>(&self, claims: impl Iterator<Item = &'a String> + Clone) -> Vec<String> {
+        let namespaces = self.namespaces.iter().map(|namespace| format!("{namespace}/"));
+        let namespaces = namespaces.filter(|start| !claims.clone().any(|claim| claim.starts_with(start)));
+        let is_unmet =
+            |name: &&String| !claims.clone().any(|claim| claim.split('/').nth(1) == Some(name.as_str()));
+        self.only.iter().filter(is_unmet).cloned().chain(namespaces).collect()
+    }
+
+    /// Returns the name under which a claim is restored.
+    pub(super) fn new_name(&self, claim: &str) -> String {
+        match (&self.to_namespace, claim.split_once('/')) {
+            (Some(namespace), Some((_, name))) => format!("{namespace}/{name}"),
+            _ => claim.to_owned(),
+        }
+    }
+
+    /// Returns the arguments of `restore` for one claim.
+    pub(super) fn of_claim(&self, claim: &str) -> RestoreArguments {
+        let mut one = RestoreArguments::of_claim(claim, self.class.clone());
+        one.replicas = self.replicas;
+        one
+    }
+}
+
+impl Stored {
+    /// Lists the target. Damage fails that, unless the user goes on without it.
+    pub(super) async fn read(settings: &Settings, asked: &RestoreClaimsArguments) -> anyhow::Result<Self> {
+        let target = target::find(settings, asked.target.as_deref()).await?;
+        let catalogue = Catalogue::relayed(settings, target::config(settings, &target).await?).await?;
+        let Listing { backups, damaged, .. } = catalogue.list(None).await?;
+        damaged.iter().for_each(|damage| eprintln!("kubectl-basalt: {}", printable(damage)));
+        ensure!(
+            damaged.is_empty() || asked.skip_damaged,
+            "a part of the store cannot be read, and may have a claim's newest data: repair it, or give --skip-damaged"
+        );
+        Ok(Self { target, backups, damaged: (!damaged.is_empty()).then_some(catalogue) })
+    }
 }
 
 impl Restorer<'_> {
@@ -124,8 +203,8 @@ impl Restorer<'_> {
         object_name(namespace).map_err(|why| anyhow!(why))?;
         let current = without_ancestors(&backups);
         let mut earlier = self.restored.iter().filter(|volume| is_from(volume, &backups));
-        let volumes = Objects::of::<Volume>(&self.kubernetes);
-        let claims = Objects::of::<PersistentVolumeClaim>(&self.kubernetes).within(namespace);
+        let volumes = Objects::of::<Volume>(&self.destination.kubernetes);
+        let claims = Objects::of::<PersistentVolumeClaim>(&self.destination.kubernetes).within(namespace);
         if let Some(existing) = claims.get(name).await? {
             ensure!(existing["metadata"]["deletionTimestamp"].is_null(), "the claim is still being deleted");
             let bound = text(&existing["spec"]["volumeName"]);
@@ -157,10 +236,13 @@ impl Restorer<'_> {
             let target = name_of(&self.target);
             anyhow!("{why:#}; run `kubectl basalt backup restore ID --claim {claim} --target {target}`")
         })?;
-        let (one, dry_run) =
-            (RestoreArguments::of_claim(claim, self.asked.class.clone()), self.asked.dry_run);
-        let volume = one.create(&self.kubernetes, &self.target, row.backup.insert(backup), dry_run).await?;
-        row.volume = (!dry_run).then_some(volume);
+        let (one, dry_run) = (self.asked.of_claim(claim), self.asked.dry_run);
+        let content = Content::of_backup(&self.target, row.backup.insert(backup), false)?;
+        let blueprint = Blueprint::new(&one, &self.destination, &content).await?;
+        blueprint.warn();
+        blueprint.create(&self.destination.kubernetes, dry_run).await?;
+        row.volume = (!dry_run).then(|| name_of(&blueprint.volume).to_owned());
+        row.differences = blueprint.differences;
         Ok(if dry_run { State::Planned } else { State::Restoring })
     }
 
@@ -173,47 +255,6 @@ impl Restorer<'_> {
             }
         }
         newest(Listing { backups, ..Listing::default() }, claim)
-    }
-}
-
-impl State {
-    fn is_awaited(&self) -> bool {
-        matches!(self, Self::Restoring | Self::Unavailable(_))
-    }
-
-    fn failed(error: &anyhow::Error) -> Self {
-        Self::Failed(format!("{error:#}"))
-    }
-
-    /// Returns the state of a claim whose Volume came from a backup.
-    fn of_restored(volume: &Value) -> anyhow::Result<Self> {
-        Ok(match progress("Volume", volume, is_ready, Timestamp::now())? {
-            Poll::Done(()) => Self::Restored,
-            Poll::Left(why) if volume["status"]["phase"] == "Unavailable" => Self::Unavailable(why),
-            Poll::Left(_) => Self::Restoring,
-        })
-    }
-
-    /// Returns the state of a claim that is bound to the volume of its backups.
-    fn of_original(name: &str, volume: Option<&Value>) -> anyhow::Result<Self> {
-        const REMEDY: &str = "`kubectl basalt status` says how its data may come back; only if it cannot, \
-            delete the claim";
-        let Some(volume) = volume else { bail!("its Volume {name} is gone: {REMEDY}") };
-        let status = &volume["status"];
-        ensure!(status["phase"] != "Faulted", "its Volume {name} is Faulted ({}): {REMEDY}", state(status));
-        Ok(Self::Exists)
-    }
-
-    /// Returns its name, and the cause of a failure.
-    fn words(&self) -> (&str, &str) {
-        match self {
-            Self::Exists => ("Exists", ""),
-            Self::Planned => ("Planned", ""),
-            Self::Restoring => ("Restoring", ""),
-            Self::Restored => ("Restored", ""),
-            Self::Unavailable(cause) => ("Unavailable", cause),
-            Self::Failed(cause) => ("Failed", cause),
-        }
     }
 }
 
@@ -235,8 +276,7 @@ fn by_claim(
     namespaces: &[String],
 ) -> anyhow::Result<BTreeMap<String, Vec<BackupInfo>>> {
     backups.dedup_by_key(|backup| backup.id.history);
-    let is_in =
-        |claim: &str, namespace: &str| claim.split('/').next() == Some(namespace.trim_end_matches('/'));
+    let is_in = |claim: &str, namespace: &str| claim.split('/').next() == Some(namespace);
     let mut claims = BTreeMap::<_, Vec<_>>::new();
     for backup in backups {
         match backup.description.claim.clone() {
@@ -257,40 +297,10 @@ fn by_claim(
     Ok(claims)
 }
 
-/// Notes the restores that have ended.
-async fn poll(volumes: &Objects, rows: &mut [Row]) -> Poll<()> {
-    let mut left = Vec::new();
-    for row in rows.iter_mut().filter(|row| row.state.is_awaited()) {
-        let volume = volumes.require(row.volume.as_deref().unwrap_or_default()).await;
-        let words = volume.as_ref().map(|it| state(&it["status"])).unwrap_or_default();
-        row.state =
-            volume.and_then(|it| State::of_restored(&it)).unwrap_or_else(|error| State::failed(&error));
-        left.extend(row.state.is_awaited().then(|| format!("{}: {words}", row.claim)));
-    }
-    left.first().map_or(Poll::Done(()), |first| Poll::Left(format!("{} left; {first}", left.len())))
-}
-
-fn show(rows: &[Row], format: Format) -> anyhow::Result<()> {
-    let (mut shown, mut documents) = (table(["claim", "taken", "volume", "state", "message"]), Vec::new());
-    for Row { claim, backup, volume, state } in rows {
-        let ((state, message), taken) = (state.words(), backup.as_ref().map(taken_at).unwrap_or_default());
-        shown.add_row(
-            [claim.as_str(), &taken, volume.as_deref().unwrap_or_default(), state, message].map(printable),
-        );
-        documents.push(json!({
-            "claim": crate::claims::field(Some(claim)), "backup": backup.as_ref().map(document),
-            "volume": volume, "state": state, "message": message,
-        }));
-    }
-    match format {
-        Format::Json => print_json(&json!({"claims": documents}))?,
-        Format::Table => print_table(&shown, "no claims"),
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::backup::catalogue::tests::backup;
 
@@ -304,19 +314,6 @@ mod tests {
             let volume = json!({"metadata": {"name": name}, "spec": {"restore": {"backupId": source}}});
             assert_eq!(is_superseded(&volume, &current), expected, "{name}");
         }
-    }
-
-    #[test]
-    fn a_volume_that_is_not_served_is_not_called_restoring() {
-        let volume = |phase: &str| json!({"status": {"phase": phase}});
-        for (phase, word) in [("Pending", "Restoring"), ("Unavailable", "Unavailable"), ("Faulted", "Failed")]
-        {
-            let found = State::of_restored(&volume(phase)).unwrap_or_else(|error| State::failed(&error));
-            assert_eq!(found.words().0, word);
-        }
-        assert!(matches!(State::of_original("db", Some(&volume("Online"))), Ok(State::Exists)));
-        assert!(State::of_original("db", Some(&volume("Faulted"))).is_err());
-        assert!(State::of_original("db", None).is_err());
     }
 
     #[test]

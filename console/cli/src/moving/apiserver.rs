@@ -91,33 +91,28 @@ impl Cluster for Apiserver {
     }
 
     async fn users(&self, claim: &str) -> anyhow::Result<Vec<String>> {
-        let is_user = |pod: &Value| {
-            let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
-            pod["spec"]["nodeName"].is_string()
-                && volumes.any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim)
-        };
+        let is_user = |pod: &Value| crate::claims::used_by(pod).any(|used| used == claim);
         Ok(self.objects(Kind::Pod).list(&is_user).await?.iter().map(|pod| name_of(pod).to_owned()).collect())
     }
 
     async fn create(&self, kind: Kind, manifest: &Value) -> anyhow::Result<()> {
-        let created = self.objects(kind).create(manifest, false).await;
-        // A StatefulSet may have been faster. The next step judges its claim.
-        let may_race = created.is_err() && kind == Kind::PersistentVolumeClaim;
-        if may_race && !self.get(kind, name_of(manifest)).await?.is_null() {
-            return Ok(());
+        // The next step judges a claim that a StatefulSet has created first.
+        let is_created = match kind {
+            Kind::PersistentVolumeClaim => self.objects(kind).create_unless_raced(manifest).await?,
+            _ => self.objects(kind).create(manifest, false).await.map(|_| true)?,
+        };
+        if is_created {
+            self.note("created", kind, manifest);
         }
-        created.map(|_| self.note("created", kind, manifest))
+        Ok(())
     }
 
-    async fn patch(&self, kind: Kind, seen: &Value, mut change: Value) -> anyhow::Result<bool> {
-        let version = &seen["metadata"]["resourceVersion"];
-        change["metadata"]["resourceVersion"] = version.clone();
-        let Err(error) = self.objects(kind).merge(seen, change).await else {
+    async fn patch(&self, kind: Kind, seen: &Value, change: Value) -> anyhow::Result<bool> {
+        let is_changed = self.objects(kind).merge_unless_changed(seen, change).await?;
+        if is_changed {
             self.note("changed", kind, seen);
-            return Ok(true);
-        };
-        ensure!(self.get(kind, name_of(seen)).await?["metadata"]["resourceVersion"] != *version, error);
-        Ok(false)
+        }
+        Ok(is_changed)
     }
 
     async fn delete(&self, kind: Kind, seen: &Value) -> anyhow::Result<()> {

@@ -12,19 +12,12 @@ use super::copy::{CHUNK_BYTES, Transfer};
 use super::driver::Cluster as _;
 use super::record::{Goal, Source};
 use super::shell::Shell;
-use super::steps::{Kind, Observed, POLICY, in_use, is_live};
+use super::steps::{Kind, Observed, POLICY};
 use super::worker::{SOURCE, STAGING};
 use super::{ACCESS_MODES, Move, MoveArguments, Report, claim_name, claim_spec, command_line, quantity};
-use crate::backup::objects::{name_of, text};
+use crate::backup::objects::{is_live, name_of, text};
+use crate::claims::in_use;
 use crate::settings::Settings;
-
-/// Prefixes of the annotations that describe a claim's former binding.
-const OF_BINDING: [&str; 4] = [
-    "pv.kubernetes.io/",
-    "volume.kubernetes.io/",
-    "volume.beta.kubernetes.io/",
-    "kubectl.kubernetes.io/last-applied-configuration",
-];
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("skip_trusted_xattrs", |flag| flag.hide(false)))]
@@ -131,12 +124,7 @@ impl MigrateArguments {
         let sized = |default| claim_spec(class, mode, &access, size.as_deref().unwrap_or(default));
         let capacity = text(&persistent["spec"]["capacity"]["storage"]);
         let larger = if quantity(requested)? > quantity(capacity)? { requested } else { capacity };
-        let mut annotations = metadata["annotations"].as_object().cloned().unwrap_or_default();
-        annotations.retain(|key, _| !OF_BINDING.iter().any(|prefix| key.starts_with(prefix)));
-        let kept = json!({
-            "name": metadata["name"], "labels": metadata["labels"], "annotations": annotations,
-            "ownerReferences": metadata["ownerReferences"],
-        });
+        let kept = crate::claims::lasting_metadata(claim);
         let mut private = claim_spec(text(&spec["storageClassName"]), mode, &spec["accessModes"], requested);
         for field in ["volumeName", "volumeAttributesClassName"] {
             private[field] = spec[field].clone();

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use super::record::{Goal, LABEL, Phase, Record, Source, Staged};
 use crate::backup::CLAIM_ANNOTATION;
-use crate::backup::objects::{is_ready, name_of, state, text};
-use crate::claims::is_share;
+use crate::backup::objects::{is_live, is_ready, name_of, state, text};
+use crate::claims::{in_use, is_share};
 
 pub(super) const POLICY: &str = "persistentVolumeReclaimPolicy";
 /// Annotation of a source's PersistentVolume, with the claim that it had.
@@ -93,14 +93,6 @@ impl Observed {
         let persistent = json!({"metadata": metadata, "spec": self.persistent["spec"]});
         Staged { persistent, adoption: adoption.into(), fs_type }
     }
-}
-
-pub(super) fn in_use(users: &[String]) -> String {
-    format!(
-        "pods use the claim ({}): scale their workload to 0, and delete those that stay; first make sure \
-         that no StatefulSet's `whenScaled: Delete` then deletes the claim",
-        users.join(", ")
-    )
 }
 
 /// Returns the way back to a source that a finished cancellation had no claim to give back to.
@@ -307,10 +299,6 @@ fn taken(object: &Value) -> String {
 /// Returns a `claimRef`. In a merge patch, its nulls remove the fields of the former claim.
 fn reference(record: &Record, name: &str, uid: Option<&str>) -> Value {
     json!({"namespace": record.namespace, "name": name, "uid": uid, "resourceVersion": null})
-}
-
-pub(super) fn is_live(object: &Value) -> bool {
-    !object.is_null() && object["metadata"]["deletionTimestamp"].is_null()
 }
 
 fn require(holds: bool, why: String) -> Flow {

@@ -15,7 +15,8 @@ use super::apiserver::Apiserver;
 use super::driver::Cluster as _;
 use super::record::Record;
 use super::shell::{SOCKET_VARIABLE, Shell, TOKEN_VARIABLE, private_folder};
-use super::steps::{Kind, is_live};
+use super::steps::Kind;
+use crate::backup::objects::is_live;
 use crate::backup::objects::{Objects, is_ready, name_of, text};
 use crate::wait::{self, Poll};
 

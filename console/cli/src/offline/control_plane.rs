@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use super::choice::{Choice, Directory, Survey, Wishes, Work, choose, most_advanced};
 use super::job::{self, Job, Kind, MESSAGE_FILE};
-use super::{POD_TIMEOUT, Site, TakenOver, Workload, confirm};
+use super::{POD_TIMEOUT, Site, TakenOver, Workload};
+use crate::output::confirm;
 use crate::output::{Format, print_json, print_line, table};
 use crate::recover::{self, RecoverArguments};
 use crate::release::is_ready;

@@ -9,9 +9,7 @@ pub(crate) mod control_plane;
 mod job;
 pub(crate) mod pool;
 
-use std::io::{IsTerminal as _, stdin};
-
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use basalt_crds::storage_cluster::{COMPONENT_LABEL, NAME};
 use basalt_crds::{StorageCluster, StorageNode};
 use basalt_install::SELECTOR;
@@ -236,19 +234,4 @@ impl Workload {
         let own = self.template.containers.first().and_then(|container| container.args.clone());
         own.into_iter().flatten().chain(more.iter().map(|word| (*word).to_owned())).collect()
     }
-}
-
-/// Asks the user, unless `--yes` has answered. Without a terminal the answer is no.
-fn confirm(question: &str, yes: bool) -> anyhow::Result<()> {
-    if yes {
-        return Ok(());
-    }
-    ensure!(stdin().is_terminal(), "not confirmed: run the command in a terminal, or give --yes");
-    eprint!("{question} Type yes to go on: ");
-    let mut answer = String::new();
-    stdin().read_line(&mut answer).context("cannot read the answer")?;
-    if answer.trim() != "yes" {
-        bail!("not confirmed");
-    }
-    Ok(())
 }

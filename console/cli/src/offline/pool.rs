@@ -16,9 +16,10 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::job::{self, Job, Kind};
-use super::{Site, TakenOver, Workload, confirm};
+use super::{Site, TakenOver, Workload};
 use crate::claims::Claims;
 use crate::kubernetes::object_name;
+use crate::output::confirm;
 use crate::output::{Format, counted, print_json, print_line, print_verbatim};
 use crate::release::is_ready;
 use crate::settings::Settings;

@@ -14,6 +14,7 @@ use basalt_client::{Client, ClientError};
 use basalt_crds::{CLAIM_ANNOTATION, MOVE_LABEL, Volume};
 use basalt_model::{Lifecycle, Mutation, Volume as StoredVolume, VolumeId};
 use basalt_plan::claim_record::{Binding, ClaimRecord, VolumeSettings};
+use basalt_plan::saved_settings::lasting;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt as _;
 use kube::api::{Patch, PatchParams};
@@ -40,10 +41,15 @@ const DEADLINE: Duration = Duration::from_secs(10);
 type Owner = (String, VolumeSettings);
 /// Name of a PersistentVolume's volume, and its binding. A binding is large, so the records share it.
 type User = (String, Option<Rc<Binding>>);
-/// Labels of a claim.
-type Labels = BTreeMap<String, String>;
-/// Settings, binding and the labels of the claim, if that is known, by the id of their volume.
-type Records = BTreeMap<String, (VolumeSettings, Option<Rc<Binding>>, Option<Labels>)>;
+/// Settings, binding and the metadata of the claim, if that is known, by the id of their volume.
+type Records = BTreeMap<String, (VolumeSettings, Option<Rc<Binding>>, Option<Metadata>)>;
+
+/// Labels and lasting annotations of a claim.
+#[derive(Clone, Default, PartialEq)]
+struct Metadata {
+    labels: BTreeMap<String, String>,
+    annotations: BTreeMap<String, String>,
+}
 
 /// The volumes that the next round visits, and the indexes that lead from a change to them.
 #[derive(Default)]
@@ -102,7 +108,7 @@ fn claim_key(binding: &Binding) -> String {
 struct Claims {
     owners: Parts<Owner>,
     users: Parts<User>,
-    labels: Parts<Labels>,
+    metadata: Parts<Metadata>,
     agenda: RefCell<Agenda>,
 }
 
@@ -117,7 +123,9 @@ pub(super) async fn run(
     let owner =
         |object: &Volume| Some((object.status.as_ref()?.volume_id.clone()?, VolumeSettings::of(object)));
     let user = |object: &PersistentVolume| Binding::of(object).map(|(volume, it)| (volume, it.map(Rc::new)));
-    let labels = |claim: &PersistentVolumeClaim| Some(claim.labels().clone());
+    let metadata = |claim: &PersistentVolumeClaim| {
+        Some(Metadata { labels: claim.labels().clone(), annotations: lasting(claim.annotations().clone()) })
+    };
     let rounds = async {
         loop {
             leadership.begun().await;
@@ -131,7 +139,7 @@ pub(super) async fn run(
     tokio::join!(
         claims.owners.keep(objects.global(), owner, |it| _ = agenda().due.insert(it.key.to_owned())),
         claims.users.keep(objects.global(), user, |change| agenda().note_user(change)),
-        claims.labels.keep(objects.global(), labels, |change| agenda().note_claim(change.key)),
+        claims.metadata.keep(objects.global(), metadata, |change| agenda().note_claim(change.key)),
         claims.sweep(clients.clone()),
         rounds,
     );
@@ -145,9 +153,9 @@ impl Claims {
             (std::mem::take(&mut agenda.due), std::mem::take(&mut agenda.unbound))
         };
         let (records, outdated, count) = {
-            let (owners, labels) = (self.owners.all(), self.labels.all());
+            let (owners, claims) = (self.owners.all(), self.metadata.all());
             let users = self.agenda.borrow().users_of(&due, &self.users.all());
-            (records(&owners, &users, &labels, &unbound), outdated(&owners, &users, &labels), owners.len())
+            (records(&owners, &users, &claims, &unbound), outdated(&owners, &users, &claims), owners.len())
         };
         let work = async {
             let written = write(client, records, count).await;
@@ -199,7 +207,7 @@ impl Claims {
 fn records(
     owners: &BTreeMap<String, Owner>,
     users: &BTreeMap<String, User>,
-    claims: &BTreeMap<String, Labels>,
+    claims: &BTreeMap<String, Metadata>,
     unbound: &BTreeSet<String>,
 ) -> Records {
     let mut records = BTreeMap::new();
@@ -208,8 +216,8 @@ fn records(
         if let Some((id, settings)) = owners.get(volume)
             && (binding.is_some() || !records.contains_key(id))
         {
-            let labels = binding.and_then(|it| claims.get(&claim_key(it)));
-            records.insert(id.clone(), (settings.clone(), binding.cloned(), labels.cloned()));
+            let metadata = binding.and_then(|it| claims.get(&claim_key(it)));
+            records.insert(id.clone(), (settings.clone(), binding.cloned(), metadata.cloned()));
         }
     }
     records
@@ -220,11 +228,11 @@ fn records(
 fn outdated(
     owners: &BTreeMap<String, Owner>,
     users: &BTreeMap<String, User>,
-    claims: &BTreeMap<String, Labels>,
+    claims: &BTreeMap<String, Metadata>,
 ) -> BTreeMap<String, String> {
     let bound = users.values().filter_map(|(volume, binding)| {
         let claim = claim_key(binding.as_ref()?);
-        (!claims.get(&claim)?.contains_key(MOVE_LABEL)).then(|| (volume.clone(), claim))
+        (!claims.get(&claim)?.labels.contains_key(MOVE_LABEL)).then(|| (volume.clone(), claim))
     });
     // The map holds one claim for each volume, so that two claims of one volume do not take turns.
     let mut bound: BTreeMap<_, _> = bound.collect();
@@ -273,10 +281,15 @@ async fn write(
         }
     }
     for volume in volumes.into_iter().filter(|volume| volume.lifecycle == Lifecycle::Active) {
-        let Some((settings, binding, labels)) = records.remove(&volume.id.to_string()) else { continue };
+        let Some((settings, binding, metadata)) = records.remove(&volume.id.to_string()) else { continue };
         let binding = binding.map(Rc::unwrap_or_clone);
-        let claim_labels = labels.unwrap_or_else(|| ClaimRecord::of(&volume).claim_labels);
-        let record = ClaimRecord { volume: settings, binding, claim_labels, is_plain: false }.encode();
+        let of_claim = match metadata {
+            Some(Metadata { labels, annotations }) => {
+                ClaimRecord { claim_labels: labels, claim_annotations: annotations, ..ClaimRecord::default() }
+            }
+            None => ClaimRecord::of(&volume),
+        };
+        let record = ClaimRecord { volume: settings, binding, is_plain: false, ..of_claim }.encode();
         if volume.claim_record.as_ref().is_some_and(|it| it.as_str() == record) {
             continue;
         }
@@ -320,6 +333,10 @@ mod tests {
     use super::*;
     use crate::watch_cache::tests::volume;
 
+    fn labelled(key: &str, value: &str) -> Metadata {
+        Metadata { labels: [(key.to_owned(), value.to_owned())].into(), ..Metadata::default() }
+    }
+
     /// Control plane that counts its lists, reads and writes.
     struct Counting {
         volumes: RefCell<Vec<StoredVolume>>,
@@ -353,8 +370,7 @@ mod tests {
         let control = Counting { volumes: RefCell::new(volumes.clone()), calls: RefCell::default() };
         // Returns the numbers of lists, reads and writes.
         let round = async |count: usize, tier: &str| {
-            let parts =
-                (VolumeSettings::default(), None, Some([("tier".to_owned(), tier.to_owned())].into()));
+            let parts = (VolumeSettings::default(), None, Some(labelled("tier", tier)));
             let records = volumes[..count].iter().map(|it| (it.id.to_string(), parts.clone())).collect();
             let again = write(&control, records, volumes.len()).await.unwrap();
             assert_eq!(again.len(), control.calls.borrow()[2]);
@@ -391,7 +407,7 @@ mod tests {
 
     /// Returns the claim that a volume with this annotation gets, while it is bound to these claims.
     fn renamed(annotation: Option<&str>, bound: &[&str]) -> Option<String> {
-        let annotations: Labels =
+        let annotations: BTreeMap<_, _> =
             annotation.map(|claim| (CLAIM_ANNOTATION.to_owned(), claim.to_owned())).into_iter().collect();
         let settings = serde_json::from_value(json!({"annotations": annotations})).unwrap();
         let owners = BTreeMap::from([("pvc-1".to_owned(), ("id".to_owned(), settings))]);
@@ -400,9 +416,9 @@ mod tests {
             (format!("pv-{claim}"), ("pvc-1".to_owned(), Some(Rc::new(binding))))
         });
         let claims = BTreeMap::from([
-            ("shop/first".to_owned(), Labels::new()),
-            ("shop/second".to_owned(), Labels::new()),
-            ("shop/staging".to_owned(), Labels::from([(MOVE_LABEL.to_owned(), "move".to_owned())])),
+            ("shop/first".to_owned(), Metadata::default()),
+            ("shop/second".to_owned(), Metadata::default()),
+            ("shop/staging".to_owned(), labelled(MOVE_LABEL, "move")),
         ]);
         outdated(&owners, &users.collect(), &claims).remove("pvc-1")
     }

@@ -4,6 +4,7 @@
 use basalt_calls::{BackupId, BackupOrder, Description};
 use basalt_crds::Backup;
 use basalt_crds::backup::BACKUP_ID_ANNOTATION;
+use basalt_crds::group_snapshot::GROUP_LABEL;
 use basalt_model::{Snapshot, Volume};
 use serde_json::json;
 
@@ -29,6 +30,9 @@ impl Pass<'_> {
         if let Some(order) = self.snapshot_of(backup, id).and_then(|it| order(backup, it)) {
             origin.annotations.insert(BackupOrder::ANNOTATION.to_owned(), json!(order).to_string());
         }
+        if let Some(group) = backup.metadata.labels.as_ref().and_then(|labels| labels.get(GROUP_LABEL)) {
+            origin.annotations.insert(GROUP_LABEL.to_owned(), group.clone());
+        }
         (stored.as_ref() != Some(&origin)).then_some(origin)
     }
 
@@ -40,21 +44,22 @@ impl Pass<'_> {
 
     fn present_origin(&self, id: BackupId) -> Option<Description> {
         let volume = self.view.records.volumes.values().find(|volume| volume.history() == id.history)?;
-        let mut origin = ClaimRecord::of(volume).description(&volume.spec);
-        if let Some(source) = self.source_backup(volume) {
+        let object = self.view.objects.iter().find(|it| name(&it.metadata) == volume.name.as_str());
+        let annotations = object.and_then(|it| it.metadata.annotations.clone()).unwrap_or_default();
+        let mut origin = ClaimRecord::of(volume).description(&volume.spec, annotations);
+        if let Some(source) = object.and_then(|object| source_backup(volume, object)) {
             origin.set_restored_from(source);
         }
         Some(origin)
     }
+}
 
-    /// Returns the backup that a volume began with. The import is the proof: `spec.restore` alone may stand
-    /// on a volume that was created empty or adopted, and a standby goes on to later backups.
-    fn source_backup(&self, volume: &Volume) -> Option<BackupId> {
-        let import = volume.spec.source.as_ref()?.as_str();
-        let object = self.view.objects.iter().find(|it| name(&it.metadata) == volume.name.as_str())?;
-        let restore = object.status.as_ref()?.restore.as_ref()?;
-        restore.backup_id.as_ref().filter(|_| restore.snapshot.as_deref() == Some(import))?.parse().ok()
-    }
+/// Returns the backup that a volume began with. The import is the proof: `spec.restore` alone may stand on a
+/// volume that was created empty or adopted, and a standby goes on to later backups.
+fn source_backup(volume: &Volume, object: &basalt_crds::Volume) -> Option<BackupId> {
+    let import = volume.spec.source.as_ref()?.as_str();
+    let restore = object.status.as_ref()?.restore.as_ref()?;
+    restore.backup_id.as_ref().filter(|_| restore.snapshot.as_deref() == Some(import))?.parse().ok()
 }
 
 /// Returns the order that a Backup has recorded. One that has adopted its backup has none.

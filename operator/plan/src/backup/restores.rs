@@ -24,9 +24,9 @@ use super::{
     Action, Attempts, BackupReason, CONSENT_ANNOTATION, Change, Job, NEWER_BACKUP_UNAVAILABLE, Object, Pass,
     Problem, State, annotation, internal_owner, is_deleted, is_lost, name, time, uid,
 };
-use crate::claim_record::SavedSettings;
 use crate::condition_reason::ConditionReason;
 use crate::quota::claimed_spec;
+use crate::saved_settings::SavedSettings;
 use crate::spec::{named, replica_count};
 use crate::{Event, EventKind, InvalidSpec, release_0_3};
 
@@ -227,7 +227,7 @@ impl<'a> Fetch<'a> {
                 (status.taken_at, status.taken_at_millis) =
                     (time(info.taken_at_ms), info.taken_at_ms.cast_signed());
                 status.size = Some(format_bytes(info.size));
-                status.replicas = SavedSettings::of(&info.description).replicas.map(i32::from);
+                status.replicas = SavedSettings::of(&info.description).replicas().map(i32::from);
                 if is_held {
                     self.state.repaired = Some((self.now, status.phase));
                 }
@@ -389,7 +389,7 @@ impl<'a> Fetch<'a> {
     ) -> Result<Action, InvalidSpec> {
         let (spec, size) = (claimed_spec(self.object)?, Bytes(info.size));
         let spec = crate::spread_group::join(spec, self.object, Some(self.pass.view.level), None)?;
-        let stated = spec.stated_replicas().or(SavedSettings::of(&info.description).replicas);
+        let stated = spec.stated_replicas().or(SavedSettings::of(&info.description).replicas());
         let request = ImportRequest {
             volume: named("metadata.name", VolumeName::new(name(&self.object.metadata)))?,
             spec: VolumeSpec { size: spec.size.max(size), replicas: stated.unwrap_or(spec.replicas), ..spec },

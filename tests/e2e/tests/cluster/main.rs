@@ -76,6 +76,7 @@ const TESTS: &[Test] = &[
     ("a_schedule_makes_up_for_missed_runs_once", schedules::missed_runs_become_one),
     ("backups_through_a_faulty_proxy", backups::through_a_faulty_proxy),
     ("backups_of_claims_return_with_one_command", backups::bad_day::claims_return),
+    ("backups_take_a_namespace_back_in_time", backups::rewind::to_an_older_backup),
     ("backups_with_a_web_identity_send_a_token", backups::bad_day::a_web_identity_sends_a_token),
     ("backups_with_a_key_show_neither_data_nor_names", backups::keys::hide_data_and_names),
     ("nightly_backups_outlast_changes_of_the_key", backups::keys::change),

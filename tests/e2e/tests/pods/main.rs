@@ -17,6 +17,7 @@ mod moving;
 mod plugin;
 mod recovery;
 mod replicas;
+mod rewind;
 mod schedules;
 mod screens;
 mod shares;
@@ -41,6 +42,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("a_second_drain_waits_and_is_told_why", drains::second_node_waits),
     ("volumes_grow_and_are_copied_under_load", |pods| leaves_nothing(pods, volumes::under_load)),
     ("limits_follow_the_attributes_class", |pods| leaves_nothing(pods, limits::follow_the_attributes_class)),
+    ("a_namespace_goes_back_in_time", |pods| leaves_nothing(pods, rewind::to_a_snapshot_and_back)),
     ("a_share_serves_two_nodes", |pods| leaves_nothing(pods, shares::two_nodes)),
     ("a_node_that_is_cut_off_never_writes_again", |pods| leaves_nothing(pods, failover::cut_off)),
     ("a_killed_node_loses_no_record", |pods| leaves_nothing(pods, failover::killed)),

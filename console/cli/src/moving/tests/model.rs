@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
+use crate::backup::objects::is_live;
 use crate::backup::objects::{name_of, text};
 use crate::moving::driver::Cluster;
 use crate::moving::steps::Kind::{self, PersistentVolume, PersistentVolumeClaim, Volume};
-use crate::moving::steps::{POLICY, is_live};
+use crate::moving::steps::POLICY;
 
 #[derive(Default)]
 pub(super) struct Model {

@@ -2,6 +2,7 @@
 
 pub(super) mod bad_day;
 pub(super) mod keys;
+pub(super) mod rewind;
 mod rig;
 
 use std::fs;
