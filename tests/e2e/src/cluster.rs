@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use anyhow::Context as _;
+use basalt_client::{Client, ClientConfig};
+use basalt_identity::{CertificateFiles, Credentials, Security};
 use basalt_kube::Kubernetes;
 use basalt_wait::until;
 use serde_json::{Value, json};
@@ -299,6 +302,23 @@ impl Cluster {
         let bytes = fs::read(&path).map_err(Error::file("reading", &path))?;
         let words = bytes.split(|byte| *byte == 0).filter(|word| !word.is_empty());
         Ok(words.map(|word| String::from_utf8_lossy(word).into_owned()).collect())
+    }
+
+    /// Client of the control plane, with the administrator's certificate. It needs a runtime of tokio.
+    ///
+    /// # Errors
+    /// The operator does not run, or the certificate cannot be read.
+    pub fn client(&self) -> anyhow::Result<Client> {
+        let pki = self.state().join("pki");
+        let credentials = Credentials::load(&CertificateFiles {
+            ca: pki.join("ca.crt"),
+            certificate: pki.join("cli-admin.crt"),
+            key: pki.join("cli-admin.key"),
+        })?;
+        let line = self.command_line("operator")?;
+        let control = line.iter().find_map(|word| word.strip_prefix("--control=")).context("no --control")?;
+        let endpoints = control.split(',').map(str::to_owned).collect();
+        Ok(Client::new(ClientConfig::new(endpoints, Security::Tls(credentials)))?)
     }
 
     /// End of a process's log, for the message of a test that failed.

@@ -9,11 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use basalt_client::{Client, ClientConfig};
+use basalt_client::Client;
 use basalt_e2e::cluster::Cluster;
 use basalt_e2e::fabric::{Fabric, Fault, LinkFault, Network, Writers};
 use basalt_e2e::pods::{Pods, TestClaim, Writer, releases};
-use basalt_identity::{CertificateFiles, Credentials, Security};
 use basalt_model::{Cores, Listener, Mutation, NodeName, NodeSpec, Transport};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -181,7 +180,7 @@ fn wait_for_many(cluster: &Cluster, count: usize, phase: &str) -> Result<()> {
 }
 
 async fn control_plane_figures(cluster: &Cluster) -> Result<()> {
-    let client = client(cluster)?;
+    let client = cluster.client()?;
     let done = Arc::new(AtomicU64::new(0));
     let started = Instant::now();
     let workers: Vec<_> = (0..WORKERS)
@@ -220,19 +219,6 @@ async fn control_plane_figures(cluster: &Cluster) -> Result<()> {
         client.change_once(&Mutation::DeleteNode { name: name(worker)?, uid: None }).await?;
     }
     Ok(())
-}
-
-fn client(cluster: &Cluster) -> Result<Client> {
-    let pki = cluster.state().join("pki");
-    let credentials = Credentials::load(&CertificateFiles {
-        ca: pki.join("ca.crt"),
-        certificate: pki.join("cli-admin.crt"),
-        key: pki.join("cli-admin.key"),
-    })?;
-    let line = cluster.command_line("operator")?;
-    let control = line.iter().find_map(|word| word.strip_prefix("--control=")).context("no --control")?;
-    let endpoints = control.split(',').map(str::to_owned).collect();
-    Ok(Client::new(ClientConfig::new(endpoints, Security::Tls(credentials)))?)
 }
 
 /// Runs one command: closes a node without a daemon to new volumes, or opens it.

@@ -1,5 +1,7 @@
 //! A namespace goes back to an older backup, and returns.
 
+use basalt_model::Mutation;
+
 use super::*;
 
 const CLAIM: &str = "default/db";
@@ -45,7 +47,7 @@ pub(crate) fn to_an_older_backup(cluster: &Cluster) {
         ("Delete".into(), "Retain".into())
     );
     site.kubectl(&format!(r#"patch bv {volume} --type=merge --patch={{"spec":{{"allowedHosts":["*"]}}}}"#));
-    mark_bound(&site, volume);
+    mark_bound(&site, volume, "basalt.storage/succession");
     site.check(volume, OLD, 1);
     // The claim's name means the new volume, although that did not begin with the newest backup.
     site.finish(&format!("create {volume} --name=later"));
@@ -98,15 +100,25 @@ fn bind_original(site: &Site<'_>) {
     for object in [class, persistent, claim] {
         site.cluster.apply(&object.to_string()).unwrap();
     }
-    mark_bound(site, "original");
+    mark_bound(site, "original", "trashRetention");
 }
 
-/// Does what the controller of PersistentVolumes would, and waits until the operator has recorded the claim.
-fn mark_bound(site: &Site<'_>, volume: &str) {
-    set_phase(site, volume, "Bound");
+/// Does what the controller of PersistentVolumes and the chart's operator would: binds the claim, and adds it
+/// to the volume's record once that has `awaited`.
+fn mark_bound(site: &Site<'_>, name: &str, awaited: &str) {
+    set_phase(site, name, "Bound");
+    let persistent: Value = site.kubectl(&format!("get pv {name} --output=json")).parse().unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = runtime.block_on(async { site.cluster.client().unwrap() });
     eventually("the claim is recorded", ONLINE_DEADLINE, || {
-        let listed = site.plugin(&format!("volumes {volume}")).unwrap();
-        assert_eq!(listed["volumes"][0]["claimRecorded"], true, "{listed}");
+        let volume = runtime.block_on(client.get_volume(&name.parse().unwrap())).unwrap().unwrap();
+        let mut record: Value = volume.claim_record.as_ref().unwrap().as_str().parse().unwrap();
+        assert!(record.to_string().contains(awaited), "{record}");
+        record["binding"] =
+            json!({"name": name, "namespace": "default", "claim": "db", "spec": persistent["spec"]});
+        let change =
+            Mutation::SetClaimRecord { name: volume.name, uid: volume.uid, record: record.to_string() };
+        runtime.block_on(client.change_once(&change)).unwrap();
     });
 }
 
