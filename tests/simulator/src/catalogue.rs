@@ -114,6 +114,7 @@ pub const FOUND_ELSEWHERE: &[(&str, &str)] = &[
     ("lvol-running-flush-counts", FOUND_BY_SYNCS),
     ("lvol-shared-space-reclaimable", FOUND_BY_CRASHES),
     ("lvol-stale-page-loaded", FOUND_BY_CHECKSUMS),
+    ("lvol-undone-write-acknowledged", FOUND_BY_CRASHES),
     ("lvol-unflushed-change-kept", FOUND_BY_CRASHES),
     ("lvol-unshared-before-commit", FOUND_BY_CRASHES),
     ("lvol-zeroes-over-data", FOUND_BY_SYNCS),

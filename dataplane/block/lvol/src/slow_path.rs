@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use basalt_bdev::provider::DeviceState;
 use basalt_bdev::{AsyncChannel, BlockCount, Completion, IoError, Lba, Operation, Request};
+use basalt_clock::planted;
 use basalt_dma::{Buffer, Payload};
 use basalt_reactor::Handle;
 use futures::future::{OptionFuture, join, join_all};
@@ -119,12 +120,19 @@ impl SlowPath {
         }
         this.handle.spawn_recycled(async move {
             let batch = slow.batches.borrow_mut().pop_front().unwrap_or_default();
+            let undos = slow.volume.undos.load(Ordering::Acquire);
             let merged = slow.write_merged(&batch).await;
             for request in batch {
-                let completion = match merged {
+                let is_forced = request.operation.forces() && !planted!("lvol-undone-write-acknowledged");
+                let mut completion = match merged {
                     Some(result) => request.complete(result),
                     None => slow.run(request).await,
                 };
+                // A write in place may have relied on an undone change. That is no longer pending, so the write has
+                // not waited for it.
+                if is_forced && slow.volume.undos.load(Ordering::Acquire) != undos {
+                    completion.result = completion.result.and(Err(IoError::Medium));
+                }
                 slow.done.borrow_mut().push(completion);
             }
         });

@@ -53,6 +53,8 @@ pub(crate) struct VolumeShared {
     pub(crate) uncached: Arc<AtomicBool>,
     /// True once a suspension has undone one of its acknowledged writes.
     pub(crate) is_rolled_back: AtomicBool,
+    /// Number of its map changes that suspensions have undone, acknowledged or not.
+    pub(crate) undos: AtomicU64,
     pub(crate) thick: bool,
     pub(crate) is_snapshot: bool,
     pub(crate) checksums: Arc<Switch>,
@@ -92,6 +94,7 @@ impl VolumeShared {
             raised_epoch: RaisedEpoch::new(record.epoch),
             uncached: Arc::default(),
             is_rolled_back: AtomicBool::new(false),
+            undos: AtomicU64::new(0),
             thick: record.flags.thick,
             is_snapshot: record.flags.snapshot,
             checksums: Arc::clone(checksums),

@@ -232,8 +232,11 @@ impl State {
         if ![chunks.0[chunk].source(), chunks.0[chunk].base()].iter().flatten().any(|it| it.disk() == disk) {
             return;
         }
-        if let Some(device) = data.device.as_ref().filter(|_| was_acknowledged) {
-            device.roll_back();
+        if let Some(device) = &data.device {
+            device.shared().undos.fetch_add(1, Ordering::AcqRel);
+            if was_acknowledged {
+                device.roll_back();
+            }
         }
         chunks.0[chunk] = before;
         self.change_map(volume, extent, chunks);

@@ -53,12 +53,18 @@ pub(crate) fn page(byte: u8) -> Vec<u8> {
 }
 
 fn with_rig(checksums: bool, test: impl AsyncFnOnce(&Rig) + 'static) {
+    with_member_that_writes_in(STEP, checksums, test);
+}
+
+fn with_member_that_writes_in(time: Duration, checksums: bool, test: impl AsyncFnOnce(&Rig) + 'static) {
     run(1, async move |handle| {
         let images = [0, 1].map(|index| in_life(used_disk(index), 1));
         let faulty = images.each_ref().map(|image| Arc::new(FaultyDevice::new(Arc::clone(image) as _)));
-        let delays = Delays { read: Duration::ZERO, write: STEP, flush: STEP };
-        let slow = |disk| Arc::new(DelayDevice::new(Arc::<FaultyDevice>::clone(disk), delays));
-        let disks = faulty.each_ref().map(|disk| Arc::new(RecordingDevice::new(slow(disk))));
+        let delays = [STEP, time].map(|write| Delays { read: Duration::ZERO, write, flush: STEP });
+        let slow = |index: usize| {
+            Arc::new(DelayDevice::new(Arc::<FaultyDevice>::clone(&faulty[index]), delays[index]))
+        };
+        let disks = [0, 1].map(|index| Arc::new(RecordingDevice::new(slow(index))));
         let recordings = disks.each_ref().map(|disk| Arc::clone(disk.recording()));
         let pool = create_of(&handle, disks.map(|disk| new_disk("disk", disk)).into(), EXTENT).await.unwrap();
         for number in [1, 2] {
@@ -269,6 +275,24 @@ fn a_member_that_fails_a_flush_and_can_be_read_stops_only_its_own_volumes() {
 }
 
 #[test]
+fn a_durable_overwrite_fails_if_its_chunk_is_undone_while_it_runs() {
+    with_member_that_writes_in(100 * STEP, false, async |rig| {
+        let Rig { handle, one, two, .. } = rig;
+        two.write(EXTENT, &page(4)).await.unwrap();
+        one.write(EXTENT, &page(6)).await.unwrap();
+        let suspension = async {
+            handle.sleep(STEP).await;
+            rig.member.inject(Fault::always(OperationKind::Flush, IoError::Medium));
+            one.flush().await
+        };
+        let (written, flushed) = join(two.write_durably(EXTENT, &page(5)), suspension).await;
+        let pool = import(handle, &rig.after_restart()).await;
+        assert_eq!((flushed, byte_at(handle, &pool, 2, EXTENT).await), (Ok(()), 0));
+        assert!(written.is_err(), "a durable write was acknowledged, and is lost");
+    });
+}
+
+#[test]
 fn a_member_is_emptied_under_writes_and_leaves_at_one_checkpoint() {
     with_rig(true, async |rig| {
         let Rig { handle, pool, two, .. } = rig;
@@ -405,10 +429,10 @@ fn pages_on_a_member_that_dies_or_leaves_are_written_anew() {
 #[cfg(basalt_planted)]
 #[test]
 fn every_planted_bug_is_found() {
-    crate::support::assert_found(&[(
-        "lvol-unflushed-change-kept",
-        volumes_without_data_on_a_dead_member_notice_nothing,
-    )]);
+    crate::support::assert_found(&[
+        ("lvol-unflushed-change-kept", volumes_without_data_on_a_dead_member_notice_nothing),
+        ("lvol-undone-write-acknowledged", a_durable_overwrite_fails_if_its_chunk_is_undone_while_it_runs),
+    ]);
 }
 
 #[test]
