@@ -192,6 +192,16 @@ impl HostVolume {
         }
     }
 
+    /// Notes the same for a volume that had stopped, because its pool has undone writes that were not flushed
+    /// (docs/decisions/0441-a-member-that-can-still-be-read.md).
+    pub fn stopped_target_killed(&self) {
+        self.target_killed();
+        if let Some(oracle) = self.oracle.borrow_mut().as_mut() {
+            mark!("excuse-stopped-by-failed-flush");
+            oracle.caches_lost();
+        }
+    }
+
     /// Notes that the target lost its power.
     pub fn target_crashed(&self) {
         if let Some(oracle) = self.oracle.borrow_mut().as_mut() {

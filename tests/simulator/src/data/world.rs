@@ -14,7 +14,9 @@ use crate::holding::Shared;
 use crate::run::{Tally, Violation};
 use crate::trace;
 use basalt_agent::{DesiredVolume, NodeReport, Refused, VolumeHealth, VolumeReport};
+use basalt_bdev::{BlockDevice as _, DeviceState};
 use basalt_clock::{Instant, Random, SeededRandom};
+use basalt_lvol::VolumeStatus;
 use basalt_lvol::id::{Epoch, VolumeId};
 use basalt_nvme_wire::pdu::Digests;
 use basalt_reactor::Handle;
@@ -101,6 +103,8 @@ pub struct World {
     /// True for each node whose disks have failed reads since its start. Its reports of damage then do not
     /// prove a loss.
     pub unreadable: Vec<bool>,
+    /// Number of flushes that each node's disks had failed at its last start.
+    failed_flushes: Vec<u64>,
     /// Source of choices about disks that come and go, apart from all others: runs without such disks stay
     /// the same.
     pub disk_random: SeededRandom,
@@ -194,6 +198,7 @@ impl World {
             phantoms: BTreeSet::new(),
             reads_fail: vec![false; nodes],
             unreadable: vec![false; nodes],
+            failed_flushes: vec![0; nodes],
             disk_random: SeededRandom::new(0),
             numbers: 0,
             began,
@@ -217,6 +222,7 @@ impl World {
             self.fleet.power_on(node.machine);
             node.start(&mut self.fleet);
             self.unreadable[number] = self.reads_fail[number];
+            self.failed_flushes[number] = self.count_failed_flushes(number);
             event!("node {number} starts");
         }
     }
@@ -308,6 +314,7 @@ impl World {
         if !self.fleet.runs(machine) {
             return;
         }
+        let stopped = self.stopped_by_failed_flush(number);
         match power {
             true => self.fleet.power_fail(machine),
             false => self.fleet.kill(machine),
@@ -318,9 +325,31 @@ impl World {
         for used in self.volumes.iter().chain(deleted).filter(|used| used.node == number) {
             match power {
                 true => used.hosts.target_crashed(),
+                false if stopped.contains(&used.id) => used.hosts.stopped_target_killed(),
                 false => used.hosts.target_killed(),
             }
         }
+    }
+
+    fn count_failed_flushes(&self, number: usize) -> u64 {
+        let node = self.fleet.node(self.nodes[number].machine);
+        self.disks[number].iter().map(|path| self.fleet.world.disk_failures(node, path.as_ref()).syncs).sum()
+    }
+
+    /// Lists the volumes that a node's pool has stopped, if one of its disks has failed a flush in this run.
+    fn stopped_by_failed_flush(&self, number: usize) -> Vec<VolumeId> {
+        let has_cause = self.count_failed_flushes(number) > self.failed_flushes[number];
+        let pool = self.nodes[number].agent().filter(|_| has_cause).and_then(|agent| agent.pool(POOL));
+        let is_stopped = |id: &VolumeId| match pool.as_ref().and_then(|pool| pool.volume(*id)) {
+            Some(VolumeStatus::Ready(_, device)) => device.info().state() == DeviceState::Removed,
+            _ => false,
+        };
+        self.volumes
+            .iter()
+            .filter(|used| used.node == number)
+            .map(|used| used.id)
+            .filter(is_stopped)
+            .collect()
     }
 
     /// Ends the process of a host machine.

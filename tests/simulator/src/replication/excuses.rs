@@ -45,6 +45,8 @@ pub(super) struct Damage {
     pub(super) deceived: BTreeMap<usize, BTreeSet<Chunk>>,
     /// Replicas whose disk was destroyed.
     pub(super) destroyed: BTreeSet<(VolumeId, basalt_model::ReplicaId)>,
+    /// Copies with data on a disk that fails all reads, by node.
+    pub(super) unreadable: BTreeSet<(usize, VolumeId)>,
     pub(super) losses: Losses,
     /// End of the last pause or slow disk of each node.
     pub(super) stalled: BTreeMap<usize, Instant>,

@@ -63,6 +63,10 @@ impl Departure {
         let remedy = match error {
             RemoveError::Needed { .. } | RemoveError::Busy => return self.progress(),
             RemoveError::NoRoom { .. } => "list it again, add a disk, or move volumes to another pool",
+            RemoveError::Stuck(_) => {
+                "the daemon keeps retrying; overwrite data that is damaged, or delete it and purge it from the \
+                 trash; or list the disk again to keep it"
+            }
             _ => "the daemon keeps retrying; list it again to keep it",
         };
         let reason = if self.is_dead { Reason::DiskLeaving } else { Reason::DiskNotNamed };

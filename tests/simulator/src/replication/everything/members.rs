@@ -10,6 +10,7 @@ use crate::replication::users::{Action, spec};
 use crate::replication::world::{World, pick};
 use crate::run::Violation;
 use basalt_clock::Random;
+use basalt_clock::mark;
 use basalt_model::{Mutation, PoolLayout, RunningTime, Selector, VolumeId, VolumeSpec};
 use basalt_reactor::sim::{Chance, DiskFaults};
 use std::collections::BTreeSet;
@@ -69,6 +70,14 @@ impl World {
         let mut victim = self.choose_disk(node, is_lead);
         if dies && self.is_indispensable(&victim) {
             victim = self.choose_disk(node, is_lead);
+        }
+        // A disk that works keeps data that fails its checksums, and nothing repairs the trash.
+        let has_rot = self.rotten.iter().flatten().any(|rotten| rotten.node == node);
+        let has_trash = victim.held.iter().any(|id| self.state.trash().entries().contains_key(id));
+        if has_rot && has_trash && (is_lead || !dies || self.is_indispensable(&victim)) {
+            event!("{} of node {node} stays, because its trash may have rot", victim.path);
+            mark!("excuse-rot-in-the-trash");
+            return Ok(());
         }
         let staying = self.disks[node].iter().filter(|path| **path != victim.path);
         let labels = Vec::from_iter(staying.map(|path| (path.clone(), self.label(node, path))));
@@ -209,6 +218,7 @@ impl World {
     fn kill_disk(&mut self, victim: &Victim, vanishes: bool) {
         let (machine, path, always) = (self.machine(victim.node), victim.path.as_ref(), Chance::ALWAYS);
         let dead = DiskFaults { read: always, write: always, sync: always, ..DiskFaults::default() };
+        self.damage.unreadable.extend(victim.held.iter().filter(|_| !vanishes).map(|id| (victim.node, *id)));
         match vanishes {
             true => self.fleet.world.remove_disk(machine, path),
             false => self.fleet.world.set_disk_faults(machine, path, dead),
@@ -220,7 +230,9 @@ impl World {
         let trash = BTreeSet::from_iter(self.state.trash().entries().keys().copied());
         trash.intersection(&victim.held).for_each(|id| self.ask(Mutation::PurgeTrash { id: Some(*id) }));
         self.await_listed_disks(victim.node)?;
-        self.recover()
+        self.recover()?;
+        self.damage.unreadable.retain(|(node, _)| *node != victim.node);
+        Ok(())
     }
 
     /// Tells the checkers which replicas the death of a disk costs. All others must stay.

@@ -28,8 +28,10 @@ impl World {
             let is_sound = |offset: &u64| rotten.iter().all(|rotten| rotten.offset != *offset);
             let report = node.memory.report.borrow();
             for copy in report.iter().flat_map(|report| &report.volumes) {
+                // A page that a dead disk cannot read is bad.
+                let is_dead = self.damage.unreadable.contains(&(node.number, copy.id));
                 if let Some(found) = &copy.integrity
-                    && (found.conflicts > 0 || found.bad_offsets.iter().any(is_sound))
+                    && (found.conflicts > 0 || (!is_dead && found.bad_offsets.iter().any(is_sound)))
                 {
                     return Err(broken(NO_FALSE_ALARM, format!("node {} reports {found:?}", node.number)));
                 }

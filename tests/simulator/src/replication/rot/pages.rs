@@ -54,7 +54,7 @@ impl Harm {
 
 /// Damage to one copy of a page.
 pub(in crate::replication) struct Rotten {
-    pub(super) node: usize,
+    pub(in crate::replication) node: usize,
     pub(super) offset: u64,
     pub(super) harm: Harm,
 }
