@@ -128,8 +128,8 @@ impl SlowPath {
                     Some(result) => request.complete(result),
                     None => slow.run(request).await,
                 };
-                // A write in place may have relied on an undone change. That is no longer pending, so the write has
-                // not waited for it.
+                // A write in place may have relied on an undone change. That is no longer pending, so the
+                // write has not waited for it.
                 if is_forced && slow.volume.undos.load(Ordering::Acquire) != undos {
                     completion.result = completion.result.and(Err(IoError::Medium));
                 }

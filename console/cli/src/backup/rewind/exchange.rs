@@ -100,7 +100,8 @@ impl Exchange {
             return Step::Refuse(format!("PersistentVolume {name} is being deleted, or has another claim"));
         }
         // A reference without a UID reserves it for the name, so that a claim which a StatefulSet creates
-        // meanwhile gets this data too (`findMatchingVolume` in Kubernetes' component-helpers, storage/volume).
+        // meanwhile gets this data too (`findMatchingVolume` in Kubernetes' component-helpers,
+        // storage/volume).
         let is_reserved =
             is_for_claim && (holder["uid"].is_null() || holder["uid"] == claim["metadata"]["uid"]);
         if !is_reserved {

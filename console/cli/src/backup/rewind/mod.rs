@@ -205,8 +205,8 @@ impl<'a> Planner<'a> {
         all
     }
 
-    /// Returns the claim and the history of each volume by its ids, and the time until which it had the claim.
-    /// A volume that is gone is known only by its backups.
+    /// Returns the claim and the history of each volume by its ids, and the time until which it had the
+    /// claim. A volume that is gone is known only by its backups.
     fn owners(&self) -> BTreeMap<VolumeId, (&str, VolumeId, u64)> {
         let holdings = &self.holdings;
         let replaced = BTreeMap::from_iter(holdings.kept().map(|(it, kept)| (handle(it), kept.run)));

@@ -40,8 +40,8 @@ impl<'a> Point<'a> {
         }
     }
 
-    /// Takes a snapshot of a volume that has had the claim until `claimed_until`. Returns `None` if no node can
-    /// read it now.
+    /// Takes a snapshot of a volume that has had the claim until `claimed_until`. Returns `None` if no node
+    /// can read it now.
     pub(super) fn of_snapshot(
         snapshot: &'a Snapshot,
         history: VolumeId,

@@ -1,5 +1,5 @@
-//! Exchanges against a model of Kubernetes, in every order of its controllers and of a StatefulSet that creates
-//! the claim again.
+//! Exchanges against a model of Kubernetes, in every order of its controllers and of a StatefulSet that
+//! creates the claim again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
