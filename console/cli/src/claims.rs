@@ -173,7 +173,7 @@ pub(crate) fn check_share(spec: &Value, class: &Value) -> anyhow::Result<()> {
 pub(crate) fn used_by(pod: &Value) -> impl Iterator<Item = String> {
     let volumes = pod["spec"]["volumes"].as_array().filter(|_| pod["spec"]["nodeName"].is_string());
     volumes.into_iter().flatten().filter_map(|volume| match volume["ephemeral"].is_object() {
-        // Kubernetes names it so (docs/concepts/storage/ephemeral-volumes, "PersistentVolumeClaim naming").
+        // Kubernetes names it so (its manual, "Ephemeral Volumes", "PersistentVolumeClaim naming").
         true => Some(format!("{}-{}", pod["metadata"]["name"].as_str()?, volume["name"].as_str()?)),
         false => volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned),
     })
