@@ -85,7 +85,8 @@ impl World {
             if holder.is_null() && !uid.is_null() && (wanted.is_null() || wanted == name) {
                 add(&|world| world.patch(name, &json!({"spec": {"claimRef": {"uid": uid}}})));
             }
-            if phase == "Bound" {
+            // The name cannot change once it is set (`ValidatePersistentVolumeClaimUpdate` in Kubernetes).
+            if phase == "Bound" && wanted.is_null() {
                 add(&|world| world.claim["spec"]["volumeName"] = json!(name));
             }
         }
