@@ -63,6 +63,9 @@ pub(crate) struct RestoreClaimsArguments {
     /// Number of replicas of all volumes [default: as in each backup]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
     replicas: Option<u8>,
+    /// Reserve no space, also for the volumes that were thick
+    #[arg(long, conflicts_with_all = ["undo", "discard"])]
+    thin: bool,
     /// Go on without the volumes whose backups cannot be listed
     #[arg(long)]
     skip_damaged: bool,
@@ -175,7 +178,7 @@ impl RestoreClaimsArguments {
     /// Returns the arguments of `restore` for one claim.
     pub(super) fn of_claim(&self, claim: &str) -> RestoreArguments {
         let mut one = RestoreArguments::of_claim(claim, self.class.clone());
-        one.replicas = self.replicas;
+        (one.replicas, one.thin) = (self.replicas, self.thin);
         one
     }
 }
