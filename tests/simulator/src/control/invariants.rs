@@ -293,10 +293,10 @@ impl Oracle {
 /// Checks that no pool has guaranteed more space than its capacity.
 fn overcommitted(state: &State) -> Result<(), Violation> {
     let mut promised: BTreeMap<Placement, u64> = BTreeMap::new();
-    for volume in state.volumes().values() {
+    // The scenario `replication` counts all replicas, at every revision.
+    for volume in state.volumes().values().filter(|volume| volume.replication.is_none()) {
         *promised.entry(volume.placement.clone()).or_default() += volume.footprint.0;
     }
-    // The scenario `replication` counts all replicas, at every revision.
     for snapshot in state.snapshots().values().filter(|snapshot| snapshot.replication.is_none()) {
         *promised.entry(snapshot.placement.clone()).or_default() += snapshot.footprint.0;
     }
