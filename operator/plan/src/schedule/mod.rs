@@ -24,6 +24,7 @@ use k8s_openapi::jiff::Timestamp;
 
 use self::backups::Backups;
 use self::calendar::Calendar;
+pub use self::calendar::time_zone;
 pub use self::expression::is_cron;
 pub use self::selection::{BoundClaim, claims};
 use self::snapshots::Snapshots;
