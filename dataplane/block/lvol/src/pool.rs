@@ -88,6 +88,7 @@ use std::sync::atomic::Ordering;
 
 use basalt_bdev::BlockSize;
 use basalt_reactor::Handle;
+use futures::channel::oneshot;
 
 pub use accounting::VolumeSpace;
 pub use changes::Change;
@@ -228,6 +229,8 @@ struct VolumeData {
     is_waived: bool,
     checksums: Arc<Switch>,
     coverage: Rc<Coverage>,
+    /// Dropped by the next snapshot. That ends the coverage which its announcement has begun.
+    announced: Option<oneshot::Sender<()>>,
     walked: Walked,
 }
 
@@ -388,6 +391,8 @@ impl VolumeData {
         Self {
             checksums: Arc::new(Switch::new(record.checksums)),
             coverage: Rc::default(),
+            announced: None,
+
             walked: Walked::default(),
             record,
             disks: map.disks(),

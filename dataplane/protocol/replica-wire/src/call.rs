@@ -42,6 +42,8 @@ pub enum Call {
         /// Bytes of the volume to compare.
         range: Range<u64>,
     },
+    /// Hint that [`Call::Snapshot`] follows. The answer comes after the work that needs no pause of writes.
+    AnnounceSnapshot,
     /// Snapshot to take now, in place of an uncommitted one of this id. A session has one in flight at most.
     Snapshot(VolumeId),
     /// Bytes to read from the disk, at most [`PageHash::PER_CALL_MAX`] pages; answered by [`Reply::Hashes`].

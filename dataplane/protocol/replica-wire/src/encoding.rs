@@ -44,6 +44,7 @@ const HAND_OVER: u8 = 8;
 const INHERIT: u8 = 9;
 const JOIN_PAIR: u8 = 19;
 const RENEW_PAIR: u8 = 20;
+const ANNOUNCE_SNAPSHOT: u8 = 21;
 
 const DONE: u8 = 0x41;
 const RAISED: u8 = 0x42;
@@ -86,6 +87,7 @@ pub fn encode_call(session: Session, call: &Call) -> Vec<u8> {
         Call::Changes { since, range } => {
             begin(CHANGES).words(&[range.start, range.end]).optional(since.map(VolumeId::to_bytes))
         }
+        Call::AnnounceSnapshot => begin(ANNOUNCE_SNAPSHOT),
         Call::Snapshot(id) => begin(SNAPSHOT).bytes(&id.to_bytes()),
         Call::Hashes(range) => begin(HASHES).words(&[range.start, range.end]),
         Call::HandOver(part) => begin(HAND_OVER).part(part),
@@ -112,6 +114,7 @@ pub fn decode_call(bytes: &[u8]) -> Result<(Session, Call), DecodeError> {
         RELEASE => Call::Release,
         STORE => Call::Store(reader.record()?),
         CHANGES => Call::Changes { range: reader.range()?, since: reader.optional(Reader::volume)? },
+        ANNOUNCE_SNAPSHOT => Call::AnnounceSnapshot,
         SNAPSHOT => Call::Snapshot(reader.volume()?),
         HASHES => Call::Hashes(reader.range()?),
         HAND_OVER => Call::HandOver(reader.part()?),
@@ -467,6 +470,7 @@ mod tests {
             (Call::Changes { since: None, range: 5..256 }, "05", &format!("{range_hex} 00")),
             (Call::Changes { since: Some(id), range: 5..256 }, "05", &format!("{range_hex} 01 {id_hex}")),
             (Call::Snapshot(id), "06", &id_hex),
+            (Call::AnnounceSnapshot, "15", ""),
             (Call::Hashes(5..256), "07", range_hex),
             (Call::HandOver(part()), "08", &format!("{PART_HEX} {SESSION_HEX}")),
             (Call::Inherit(258), "09", "0201"),

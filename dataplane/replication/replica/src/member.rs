@@ -240,6 +240,12 @@ impl Inner {
                 self.check_open(session)?;
                 return Ok(Box::pin(ready(Ok(self.handover.borrow().get(index)))));
             }
+            Call::AnnounceSnapshot => {
+                self.check_open(session)?;
+                let (pool, id) = (self.pool.clone(), self.volume.id());
+                let announced = async move { pool.announce_snapshot(id).await.map_err(failure) };
+                return Ok(Box::pin(announced.map(|result| result.map(|()| Reply::Done))));
+            }
             Call::Snapshot(id) => return Ok(Box::pin(self.snapshot(session, id)?)),
             Call::Changes { since, range } => {
                 self.check_open(session)?;

@@ -57,6 +57,8 @@ struct Ring {
     next_group: Rc<Group>,
     /// Regions with records, each with the number of the last such page.
     regions: BTreeMap<u64, u64>,
+    /// Number of the page before which the last trim has voided all records.
+    trimmed: u64,
     /// Token of the writes that were logged since the last trim began. Each holds it until its entries are
     /// set.
     writes: Arc<()>,
@@ -178,12 +180,17 @@ impl Inner {
         self.commit_log(durably && !planted!("lvol-checksum-log-not-durable")).await.map(|()| token)
     }
 
-    /// Voids the records of these regions, durably.
+    /// Voids the records that these regions have so far, durably. Concurrent calls share a trim.
     pub(super) async fn void_records(self: &Rc<Self>, regions: &BTreeSet<u64>) -> Result<(), IoError> {
         if planted!("lvol-checksum-records-not-voided") {
             return Ok(());
         }
-        self.trim_log_if(|ring| ring.regions.keys().any(|region| regions.contains(region))).await
+        let end = {
+            let tail = &self.log.ring.borrow().tail;
+            tail.number + u64::from(!tail.is_empty())
+        };
+        let has_records = |ring: &Ring| ring.regions.keys().any(|region| regions.contains(region));
+        self.trim_log_if(|ring| ring.trimmed < end && has_records(ring)).await
     }
 
     /// Starts a trim in the background, if the log has records.
@@ -254,7 +261,9 @@ impl Inner {
         }
         self.commit_log(true).await?;
         mark!("rot-checksum-log-trimmed");
-        self.log.ring.borrow_mut().regions.retain(|_, last| *last >= end);
+        let mut ring = self.log.ring.borrow_mut();
+        ring.regions.retain(|_, last| *last >= end);
+        ring.trimmed = end;
         Ok(())
     }
 

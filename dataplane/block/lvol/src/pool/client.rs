@@ -324,6 +324,14 @@ impl PoolClient {
         Ok(result)
     }
 
+    /// See [`Pool::announce_snapshot`].
+    ///
+    /// # Errors
+    /// Those of the pool.
+    pub async fn announce_snapshot(&self, origin: VolumeId) -> Done {
+        self.call_within(Scope::Summary, async move |pool| pool.announce_snapshot(origin).await).await
+    }
+
     /// Makes a frequent call that changes nothing outside `scope`. After an error all volumes are compared,
     /// so that the caller can see its cause.
     async fn call_within<T: Send + 'static>(

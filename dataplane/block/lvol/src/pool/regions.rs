@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use basalt_bdev::IoError;
 use basalt_clock::{Instant, planted};
-use futures::future::{join, join3};
+use futures::future::{join, join_all, join3};
 use futures::lock::{Mutex, MutexGuard};
 use futures::{StreamExt, stream};
 
@@ -203,17 +203,14 @@ impl Inner {
         let _lock = region.lock.lock().await;
         let page = self.shared.checksums.cache.find(number).ok_or(IoError::Aborted)?;
         page.set_dirty();
-        self.store_page(page, true).await
+        self.store_dirty([page], true).await
     }
 
     /// Stores the dirty pages of a region. They are durable after the next flush.
     pub(super) async fn store_region(&self, number: u64) -> Result<(), IoError> {
         let region = self.regions.get(number);
         let _lock = region.lock.lock().await;
-        for page in self.pages_of(&region) {
-            self.store_page(page, false).await?;
-        }
-        Ok(())
+        self.store_dirty(self.pages_of(&region), false).await
     }
 
     /// Closes all regions without a write in flight.
@@ -383,7 +380,7 @@ impl Inner {
             if lock.is_none() && Some(region.number) != locked {
                 continue;
             }
-            match self.store_page(slot, false).await {
+            match self.store_dirty([slot], false).await {
                 Ok(()) if slot.evict() => return Ok(Some(slot)),
                 Ok(()) => {}
                 // The pages of a suspended disk must not keep the slots from other disks.
@@ -396,13 +393,30 @@ impl Inner {
         result
     }
 
-    /// Stores a page of a locked region if it is dirty. A pool that may not be written drops the changes.
-    async fn store_page(&self, page: &Page, durably: bool) -> Result<(), IoError> {
-        let Some((number, entries)) = page.number().zip(page.take_dirty()).filter(|_| self.may_write_table())
-        else {
-            return Ok(());
-        };
-        self.store_pages(number, &[entries], durably).await.inspect_err(|_| page.set_dirty())
+    /// Stores those of a locked region's pages that are dirty, and neighbours with one write. A pool that
+    /// may not be written drops the changes.
+    async fn store_dirty(
+        &self,
+        pages: impl IntoIterator<Item = &Page>,
+        durably: bool,
+    ) -> Result<(), IoError> {
+        let mut runs: Vec<(u64, Vec<&Page>, Pages)> = Vec::new();
+        for page in pages {
+            let dirty = page.number().zip(page.take_dirty()).filter(|_| self.may_write_table());
+            let Some((number, entries)) = dirty else { continue };
+            match runs.last_mut() {
+                Some((first, slots, all)) if *first + all.len() as u64 == number => {
+                    slots.push(page);
+                    all.push(entries);
+                }
+                _ => runs.push((number, vec![page], vec![entries])),
+            }
+        }
+        let stores = runs.iter().map(async |(first, slots, all)| {
+            let stored = self.store_pages(*first, all, durably).await;
+            stored.inspect_err(|_| slots.iter().for_each(|page| page.set_dirty()))
+        });
+        join_all(stores).await.into_iter().collect()
     }
 
     fn pages_of(&self, region: &Region) -> impl Iterator<Item = &Page> {

@@ -4,8 +4,10 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use basalt_clock::{mark, planted};
+use futures::channel::oneshot;
 use serde::Serialize;
 
 use super::state::EXTENT;
@@ -18,6 +20,9 @@ use crate::layout::{
     DamageReason, NAME_BYTES_MAX, NQN_BYTES_MAX, ReplicaRecord, VolumeFlags, VolumeIdentity, VolumeRecord,
 };
 use crate::volume::LogicalVolume;
+
+/// Longest time for which a volume stays prepared for an announced snapshot.
+const ANNOUNCEMENT: Duration = Duration::from_secs(10);
 
 /// Description of a new snapshot.
 #[derive(Clone, Debug)]
@@ -60,6 +65,25 @@ impl Pool {
         let inner = Rc::clone(&self.inner);
         // Run as a task, so that a caller that is cancelled does not leave the volume frozen.
         self.inner.handle.spawn(async move { inner.take_snapshot(origin, new).await }).await
+    }
+
+    /// Prepares a snapshot that follows within seconds, while writes go on. The checksums of `origin` are
+    /// stored now, so the time of the snapshot does not grow with the data that was written.
+    ///
+    /// # Errors
+    /// The checksums cannot be stored.
+    pub async fn announce_snapshot(&self, origin: VolumeId) -> Result<(), VolumeError> {
+        let inner = Rc::clone(&self.inner);
+        let covered = self.inner.handle.spawn(async move { inner.cover(origin).await }).await?;
+        let (announced, taken) = oneshot::channel();
+        let mut state = self.inner.state.borrow_mut();
+        state.ready_mut(origin).ok_or(VolumeError::NotFound(origin))?.announced = Some(announced);
+        let handle = self.inner.handle.clone();
+        drop(self.inner.handle.spawn(async move {
+            handle.timeout(ANNOUNCEMENT, taken).await;
+            drop(covered);
+        }));
+        Ok(())
     }
 
     /// Clones a snapshot: creates a writable volume that begins with its data. `new.size` may be larger. A
@@ -190,6 +214,7 @@ impl Inner {
             ..data.record.clone()
         };
         data.frozen += 1;
+        data.announced = None;
         let checksums = Arc::clone(&data.checksums);
         if let Some(device) = &data.device {
             // All requests find their extents shared from now on, and ask for a grant.

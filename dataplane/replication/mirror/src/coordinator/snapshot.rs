@@ -3,7 +3,7 @@
 //! One task takes the snapshots that the desired state lists. It waits until the resync is done, no required
 //! replica has failed, and no page awaits a witness. An attempt then has these steps:
 //!
-//! 1. Flush while hosts still write, to keep the freeze short.
+//! 1. Announce the snapshot to the replicas and flush, while hosts still write. That keeps the freeze short.
 //! 2. Freeze: new writes wait, and reads go on.
 //! 3. Drain the requests in flight, and flush again.
 //! 4. Call every in-sync replica to take the snapshot.
@@ -34,6 +34,8 @@ use crate::slots::{Priority, Slots};
 
 /// Longest wait of a write in a freeze. Including their own latency, writes then take less than 2 s.
 const FREEZE_MAX: Duration = Duration::from_millis(1800);
+/// Longest wait for the answers to an announcement. The attempt then goes on without them.
+const ANNOUNCEMENT_MAX: Duration = Duration::from_secs(3);
 /// Longest delay between attempts.
 const ATTEMPT_DELAY_MAX: Duration = Duration::from_secs(10);
 /// Repeated calls to a replica that is not ready, after which the attempt fails.
@@ -60,6 +62,7 @@ impl Coordinator {
             let due: Vec<_> = self.state.borrow().snapshots_due().collect();
             for id in due {
                 let slot = attempts.0.acquire((Priority::Normal, self.handle.now(), id)).await;
+                unless(self.until(|state| !is_steady(state)), self.announce_snapshot()).await;
                 if !is_steady(&self.state.borrow()) {
                     break;
                 }
@@ -79,6 +82,14 @@ impl Coordinator {
                 self.handle.sleep((self.handle.now() - began).min(FREEZE_MAX)).await;
             }
         }
+    }
+
+    /// Lets the replicas do the work that needs no freeze. One that fails here does it in the freeze.
+    async fn announce_snapshot(&self) {
+        let members = self.state.borrow().in_sync_set();
+        let sessions = self.state.borrow().live(&members);
+        let answers = join_all(sessions.iter().map(|session| session.try_call(Call::AnnounceSnapshot)));
+        self.handle.timeout(ANNOUNCEMENT_MAX, answers).await;
     }
 
     async fn take_snapshot(&self, id: VolumeId) -> Option<BTreeSet<ReplicaId>> {

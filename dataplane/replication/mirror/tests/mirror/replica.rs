@@ -165,6 +165,7 @@ impl State {
                 self.handover.clear();
                 (self.record, self.damaged, self.intact, self.restarted) = (Some(record), false, true, false)
             }
+            (Call::AnnounceSnapshot, _) => {}
             (Call::Snapshot(_), _) if self.refuses_snapshots => return Err(CallError::NotReady),
             (Call::Snapshot(id), _) => {
                 self.snapshots_taken += 1;

@@ -156,6 +156,55 @@ fn a_replica_logs_from_the_record_that_leaves_it_alone_and_writes_share_a_group(
 }
 
 #[test]
+fn the_work_of_an_announced_snapshot_does_not_grow_with_the_written_data() {
+    /// Distance at which two pages have their checksums in pages of the table that are no neighbours.
+    const APART: u64 = 1792;
+    run(61, |handle| async move {
+        let requests = async |is_announced: bool, pages: u64| {
+            let disk = Arc::new(LateDevice::new(ram(80 * MIB), STEP, STEP));
+            let rig = Rig::on(&handle, vec![disk.clone()], checked(volume(1, 32 * MIB))).await;
+            rig.set_members(&[1, 2]).await;
+            let write_all =
+                async |value| join_all((0..pages).map(|nth| rig.write(1, nth * APART, value))).await;
+            write_all(5).await;
+            if is_announced {
+                rig.pool.announce_snapshot(volume_id(1)).await.unwrap();
+            }
+            write_all(6).await;
+            let before = disk.requests.load(SeqCst);
+            rig.pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+            let count = disk.requests.load(SeqCst) - before;
+            let crashed = rig.crashed().await;
+            assert_eq!(crashed.check(2, (pages - 1) * APART).await, Verified(sum(6)));
+            crashed.assert_rot_is_found(2, 0).await;
+            count
+        };
+        assert_eq!(requests(false, 5).await, requests(false, 1).await + 4);
+        assert_eq!(requests(true, 5).await, requests(true, 1).await);
+    });
+}
+
+#[test]
+fn writes_are_logged_from_an_announcement_until_the_snapshot_or_for_ten_seconds() {
+    run(62, |handle| async move {
+        let disk = Arc::new(LateDevice::new(blank(BlockSize::B4096), STEP, STEP));
+        let rig = Rig::on(&handle, vec![disk], checked(thin(1, MIB))).await;
+        rig.set_members(&[1, 2]).await;
+        let steps_of_an_overwrite = async |value| {
+            rig.write(1, 0, value).await;
+            rig.steps(rig.write(1, 0, value + 1)).await
+        };
+        rig.pool.announce_snapshot(volume_id(1)).await.unwrap();
+        assert_eq!(steps_of_an_overwrite(3).await, 2);
+        rig.pool.snapshot(volume_id(1), snapshot(2)).await.unwrap();
+        assert_eq!(steps_of_an_overwrite(5).await, 1);
+        rig.pool.announce_snapshot(volume_id(1)).await.unwrap();
+        handle.sleep(Duration::from_secs(11)).await;
+        assert_eq!(steps_of_an_overwrite(7).await, 1);
+    });
+}
+
+#[test]
 fn the_log_is_reused_many_times_under_load() {
     run(55, |handle| async move {
         let disk = Arc::new(LateDevice::new(ram(24 * MIB), STEP / 100, STEP / 100));
