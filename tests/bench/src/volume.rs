@@ -77,9 +77,12 @@ pub(crate) struct Options {
     #[arg(conflicts_with_all = ["busy", "checksums", "spdk_target"])]
     pgbench: Option<u32>,
     /// Measure features of three replicas instead, in the first folder: transports, encryption, clones, and
-    /// background work with the latency beside it. Needs root, and Debian's qemu-utils and qemu-block-extra
-    #[arg(long, conflicts_with_all = ["busy", "checksums", "pgbench", "spdk_target", "ceph", "vitastor", "chart"])]
-    features: bool,
+    /// background work with the latency beside it. The volumes have this size. Needs root, and Debian's
+    /// qemu-utils and qemu-block-extra
+    #[arg(long, value_name = "MIB", num_args = 0..=1, default_missing_value = "256")]
+    #[arg(value_parser = clap::value_parser!(u32).range(64..=8192))]
+    #[arg(conflicts_with_all = ["busy", "checksums", "pgbench", "spdk_target", "ceph", "vitastor", "chart"])]
+    features: Option<u32>,
     /// Write the disks' files once before the measurement, so that the file system has no holes to fill
     #[arg(long, conflicts_with_all = ["busy", "checksums", "pgbench", "features", "spdk_target", "ceph", "vitastor"])]
     written: bool,
@@ -87,7 +90,7 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with_all = ["busy", "checksums", "pgbench"])]
     ceph: bool,
     /// Compare three replicas with Vitastor too, from a tree that is built in its folder `build`. Needs root,
-    /// and Debian's etcd-server, etcd-client and nodejs
+    /// and Debian's etcd-server, etcd-client, lp-solve and nodejs
     #[arg(long, value_name = "TREE", conflicts_with_all = ["busy", "checksums", "pgbench"])]
     vitastor: Option<PathBuf>,
     /// Write an SVG chart of the attached volumes in the first folder
@@ -133,8 +136,8 @@ pub(crate) fn run(options: &Options, arguments: &Arguments, duration: Duration) 
     if let Some(scale) = options.pgbench {
         return pgbench::run(folders[0].path(), scale, arguments, duration);
     }
-    if options.features {
-        return features::run(folders[0].path(), arguments, duration);
+    if let Some(volume_mib) = options.features {
+        return features::run(folders[0].path(), volume_mib, arguments, duration);
     }
     if options.ceph {
         ceph::check()?;

@@ -10,8 +10,8 @@ use anyhow::{Context, Result, ensure};
 use basalt_client::{Client, ClientConfig};
 use basalt_identity::{Identity, Role, Security};
 use basalt_model::{
-    AllowedHosts, Attachment, AttachmentChange, Bytes, HostId, Mutation, NodeName, Volume, VolumeName,
-    VolumeSpec, VolumeState,
+    AllowedHosts, Attachment, AttachmentChange, Bytes, HostId, Mutation, NodeName, Snapshot, SnapshotName,
+    Volume, VolumeName, VolumeSpec, VolumeState,
 };
 use basalt_nvmf_transport::Nqn;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -29,7 +29,8 @@ use crate::subject::{HOST, HOST_ID, Subject, TARGET_CORE};
 const COMMON_FLAGS: [&str; 2] = ["--insecure-plaintext=true", "--cluster-name=bench"];
 /// Changes that are under way at once.
 const CHANGES_AT_ONCE: usize = 16;
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Shortest and longest pause between polls. A long wait has few of them.
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
 pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy)]
@@ -170,15 +171,22 @@ impl Cluster {
     }
 
     /// Takes a snapshot of each volume, and waits until all exist.
-    pub(crate) fn snapshot(&self, volumes: &[Volume], suffix: &str) -> Result<()> {
-        let mut creations = Vec::new();
+    pub(crate) fn snapshot(&self, volumes: &[Volume], suffix: &str) -> Result<Vec<Snapshot>> {
+        let (mut names, mut creations) = (Vec::new(), Vec::new());
         for volume in volumes {
-            let (name, volume) = (format!("{}-{suffix}", volume.name).parse()?, volume.name.clone());
+            let (name, volume): (SnapshotName, _) =
+                (format!("{}-{suffix}", volume.name).parse()?, volume.name.clone());
+            names.push(name.clone());
             creations.push(Mutation::CreateSnapshot { name, uid: None, volume, adopt: None });
         }
         self.change(&creations)?;
-        let snapshots = || Ok(self.runtime.block_on(self.client.snapshots().all())?.items);
-        until_all(snapshots, |snapshot| snapshot.state == VolumeState::Online).map(drop)
+        let is_online = |snapshot: &Snapshot| snapshot.state == VolumeState::Online;
+        let online = |name| {
+            until("a snapshot", || {
+                Ok(self.runtime.block_on(self.client.get_snapshot(name))?.filter(is_online))
+            })
+        };
+        names.iter().map(online).collect()
     }
 
     /// Waits until all volumes have reached a goal, and returns them by name.
@@ -214,15 +222,18 @@ fn start_member(folder: &Path, api: SocketAddr) -> Result<Process> {
     start_listening(&mut command, &folder.join("control.log"), api)
 }
 
-fn until_all<T: std::fmt::Debug>(
-    list: impl Fn() -> Result<Vec<T>>,
-    goal: impl Fn(&T) -> bool,
-) -> Result<Vec<T>> {
+fn until_all<T>(list: impl Fn() -> Result<Vec<T>>, goal: impl Fn(&T) -> bool) -> Result<Vec<T>> {
+    until("the start of all objects", || Ok(Some(list()?).filter(|items| items.iter().all(&goal))))
+}
+
+/// Polls until there is a value.
+pub(super) fn until<T>(what: &str, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let began = Instant::now();
     loop {
-        let items = list()?;
-        let Some(late) = items.iter().find(|item| !goal(item)) else { return Ok(items) };
-        ensure!(began.elapsed() < WAIT_LIMIT, "this is not ready after {WAIT_LIMIT:?}: {late:?}");
-        std::thread::sleep(POLL_INTERVAL);
+        if let Some(value) = poll()? {
+            return Ok(value);
+        }
+        ensure!(began.elapsed() < WAIT_LIMIT, "{what} has not ended after {WAIT_LIMIT:?}");
+        std::thread::sleep((began.elapsed() / 100).clamp(POLL_INTERVALS.0, POLL_INTERVALS.1));
     }
 }

@@ -121,7 +121,7 @@ impl Contender {
     pub(super) fn snapshot(&self, volume: usize, name: &str) -> Result<()> {
         match &self.system {
             System::Basalt(cluster, volumes) => {
-                cluster.snapshot(std::slice::from_ref(&volumes[volume].0), name)
+                cluster.snapshot(std::slice::from_ref(&volumes[volume].0), name).map(drop)
             }
             System::Vitastor(vitastor) => vitastor.snapshot(volume, name),
             System::Ceph(ceph) => ceph.snapshot(volume, name),

@@ -6,23 +6,18 @@ mod hosts;
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use basalt_model::{
-    AllowedHosts, Bytes, Mutation, RunningTime, Snapshot, SnapshotName, Volume, VolumeName, VolumeSpec,
-    VolumeState,
+    AllowedHosts, Bytes, Mutation, RunningTime, Snapshot, Volume, VolumeName, VolumeSpec, VolumeState,
 };
 use basalt_nvmf_tcp::host::{Load, Work};
 
-use super::cluster::{Cluster, Setup, WAIT_LIMIT};
+use super::cluster::{Cluster, Setup, until};
 use crate::Arguments;
 use crate::lines::{self, Part};
 use crate::subject::Figures;
-
-const VOLUME_MIB: u32 = 256;
-const VOLUME_BYTES: u64 = (VOLUME_MIB as u64) << 20;
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const PARTS: &[Part<Effort>] = &[
     Part { name: "attached device", measure: |effort| hosts::attached(&Rig::start(effort)?) },
@@ -38,6 +33,7 @@ const PARTS: &[Part<Effort>] = &[
 #[derive(Clone)]
 struct Effort {
     folder: PathBuf,
+    volume_mib: u32,
     pairs: u32,
     duration: Duration,
 }
@@ -49,27 +45,10 @@ struct Rig {
     count: Cell<u64>,
 }
 
-pub(super) fn run(folder: &Path, arguments: &Arguments, duration: Duration) -> Result<()> {
+pub(super) fn run(folder: &Path, volume_mib: u32, arguments: &Arguments, duration: Duration) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "--features attaches a volume: run it as root");
-    let effort = Effort { folder: folder.canonicalize()?, pairs: arguments.pairs, duration };
+    let effort = Effort { folder: folder.canonicalize()?, volume_mib, pairs: arguments.pairs, duration };
     lines::measure(PARTS, &effort, &arguments.only, arguments.json)
-}
-
-fn default_spec() -> Result<VolumeSpec> {
-    let (size, allowed_hosts) = (Bytes(VOLUME_BYTES), AllowedHosts(["*".parse()?].into()));
-    Ok(VolumeSpec { size, replicas: 3, thin: true, allowed_hosts, ..VolumeSpec::default() })
-}
-
-/// Polls until there is a value.
-fn until<T>(what: &str, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let began = Instant::now();
-    loop {
-        if let Some(value) = poll()? {
-            return Ok(value);
-        }
-        ensure!(began.elapsed() < WAIT_LIMIT, "{what} has not ended after {WAIT_LIMIT:?}");
-        std::thread::sleep(POLL_INTERVAL);
-    }
 }
 
 impl Rig {
@@ -77,6 +56,15 @@ impl Rig {
         let cluster = Cluster::start(&effort.folder, Setup { nodes: 3, shares_one_core: true })?;
         cluster.change(&[Mutation::SetRetention { retention: RunningTime::default() }])?;
         Ok(Self { cluster, effort: effort.clone(), count: Cell::new(0) })
+    }
+
+    fn volume_bytes(&self) -> u64 {
+        u64::from(self.effort.volume_mib) << 20
+    }
+
+    fn default_spec(&self) -> Result<VolumeSpec> {
+        let (size, allowed_hosts) = (Bytes(self.volume_bytes()), AllowedHosts(["*".parse()?].into()));
+        Ok(VolumeSpec { size, replicas: 3, thin: true, allowed_hosts, ..VolumeSpec::default() })
     }
 
     fn next_number(&self) -> u64 {
@@ -112,16 +100,12 @@ impl Rig {
     }
 
     fn filled(&self) -> Result<Volume> {
-        self.fill(&self.request(default_spec()?)?)
+        self.fill(&self.request(self.default_spec()?)?)
     }
 
     fn snapshot(&self, volume: &Volume) -> Result<Snapshot> {
-        let name: SnapshotName = format!("snapshot-{}", self.next_number()).parse()?;
-        let (uid, volume) = (None, volume.name.clone());
-        self.cluster.change(&[Mutation::CreateSnapshot { name: name.clone(), uid, volume, adopt: None }])?;
-        let Cluster { client, runtime, .. } = &self.cluster;
-        let is_online = |snapshot: &Snapshot| snapshot.state == VolumeState::Online;
-        until("a snapshot", || Ok(runtime.block_on(client.get_snapshot(&name))?.filter(is_online)))
+        let suffix = format!("snapshot-{}", self.next_number());
+        self.cluster.snapshot(std::slice::from_ref(volume), &suffix)?.pop().context("the snapshot is missing")
     }
 
     /// Returns a random load with new offsets.

@@ -44,9 +44,10 @@ pub(super) fn check(tree: &Path) -> Result<()> {
             path.display()
         );
     }
-    for (program, flag) in [("etcd", "--version"), ("etcdctl", "version"), ("node", "--version")] {
-        output(Command::new(program).arg(flag))
-            .context("--vitastor needs Debian's etcd-server, etcd-client and nodejs")?;
+    // The monitor places data with `lp_solve`, and does nothing without it.
+    for program in ["etcd", "etcdctl", "node", "lp_solve"] {
+        output(Command::new("which").arg(program))
+            .context("--vitastor needs Debian's etcd-server, etcd-client, lp-solve and nodejs")?;
     }
     Namespace::new().map(drop)
 }

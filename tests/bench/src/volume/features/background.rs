@@ -11,7 +11,7 @@ use basalt_model::{
 use basalt_nvmf_tcp::host::{Load, Work};
 use uuid::Uuid;
 
-use super::{Rig, VOLUME_BYTES, VOLUME_MIB, default_spec, until};
+use super::{Rig, until};
 use crate::lines::Line;
 use crate::ratio::in_pairs;
 use crate::scale::prometheus::series;
@@ -83,12 +83,12 @@ impl Rig {
 
     /// Restores a backup to one node.
     fn restore(&self, store: &StoreConfig, id: BackupId, block_size: u32) -> Result<()> {
-        let (size, number) = (Bytes(VOLUME_BYTES), self.next_number());
+        let (size, number) = (Bytes(self.volume_bytes()), self.next_number());
         let (name, volume): (SnapshotName, _) =
             (format!("import-{number}").parse()?, format!("restored-{number}").parse()?);
         let request = ImportRequest {
             volume,
-            spec: default_spec()?,
+            spec: self.default_spec()?,
             size,
             block_size,
             data: size,
@@ -107,9 +107,9 @@ impl Rig {
     /// Compares the MiB/s of `copy`, which gives its seconds, with those of fio writing a new file.
     fn beside_the_disk(&self, name: &'static str, copy: impl Fn() -> Result<f64>) -> Result<Line> {
         let pairs = in_pairs(self.effort.pairs, |_, side| match side {
-            0 => Ok(f64::from(VOLUME_MIB) / copy()?),
+            0 => Ok(f64::from(self.effort.volume_mib) / copy()?),
             _ => {
-                let file = sparse_file(&self.effort.folder, VOLUME_BYTES)?;
+                let file = sparse_file(&self.effort.folder, self.volume_bytes())?;
                 let load = Load { bytes: 1 << 20, depth: 4, ..Load::new(1, Work::Fill) };
                 Ok(fio::run(file.path(), &load, true)?.mib_per_second)
             }

@@ -9,7 +9,7 @@ use basalt_model::{
 };
 use basalt_nvmf_tcp::host::Load;
 
-use super::{Rig, default_spec, until};
+use super::{Rig, until};
 use crate::iscsi::number_after;
 use crate::lines::Line;
 use crate::local::output;
@@ -93,7 +93,7 @@ pub(super) fn iscsi(rig: &Rig) -> Result<Vec<Line>> {
         until("the start of a portal", || Ok(std::net::TcpStream::connect(portal).ok()))?;
         portals.push((node.name, portal));
     }
-    let volume = rig.fill(&rig.request(VolumeSpec { iscsi: true, ..default_spec()? })?)?;
+    let volume = rig.fill(&rig.request(VolumeSpec { iscsi: true, ..rig.default_spec()? })?)?;
     let (_, portal) = portals.iter().find(|(node, _)| *node == volume.placement.node).context("no portal")?;
     rig.compare(names!("iSCSI"), &volume, |load| {
         // qemu-img takes a count and no time, and no random offsets: it strides, and wraps around.
@@ -109,7 +109,7 @@ pub(super) fn iscsi(rig: &Rig) -> Result<Vec<Line>> {
 
 /// Plays the operator's key service for one volume.
 pub(super) fn encrypted(rig: &Rig) -> Result<Vec<Line>> {
-    let name = rig.request(VolumeSpec { encrypted: true, ..default_spec()? })?;
+    let name = rig.request(VolumeSpec { encrypted: true, ..rig.default_spec()? })?;
     let id = rig.volume_once(&name, |_| true)?.key.context("the volume has no key")?;
     let key = DataKey::new(&Vec::from_iter(0..64)).context("the key is invalid")?;
     let change = KeyChange::Wrapped(WrappedKey { id, check: key.check(), version: 1, wrap: "bench".into() });
@@ -126,7 +126,7 @@ pub(super) fn clones(rig: &Rig) -> Result<Vec<Line>> {
     for _ in 0..GENERATIONS {
         let began = Instant::now();
         let source = Some(rig.snapshot(&volume)?.name);
-        volume = rig.online(&rig.request(VolumeSpec { source, ..default_spec()? })?)?;
+        volume = rig.online(&rig.request(VolumeSpec { source, ..rig.default_spec()? })?)?;
         times.push(began.elapsed().as_secs_f64());
         rig.scatter(&volume)?;
     }
